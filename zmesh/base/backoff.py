@@ -10,8 +10,10 @@ from msgspec import Struct
 if TYPE_CHECKING:
     import random
 
-MAX_DOUBLINGS: Final = 64  # enough to reach any maximum delay; about 1,000 would overflow a float
-SPREAD: Final = 0.25  # the jitter, as a fraction of the delay: nodes that failed together must not retry together
+# This many doublings reach any maximum delay. About 1,000 would overflow a float.
+MAX_DOUBLINGS: Final = 64
+# Jitter shortens a delay by up to this fraction, so that nodes that have failed together do not retry together.
+SPREAD: Final = 0.25
 
 
 class Backoff(Struct, frozen=True):
@@ -22,13 +24,15 @@ class Backoff(Struct, frozen=True):
     """
 
     first_s: float
-    longest_s: float = math.inf  # only for attempts that end at a deadline
+    longest_s: float = math.inf  # Leave this unlimited only if the attempts end at a deadline.
 
     def pause_s(self, failures: int, rng: random.Random | None = None) -> float:
         """The delay after this many consecutive failures. With ``rng``, jitter shortens it by up to ``SPREAD``."""
         doublings = min(max(failures - 1, 0), MAX_DOUBLINGS)
         pause_s = min(self.first_s * 2.0**doublings, self.longest_s)
-        return pause_s if rng is None else pause_s * rng.uniform(1.0 - SPREAD, 1.0)
+        if rng is None:
+            return pause_s
+        return pause_s * rng.uniform(1.0 - SPREAD, 1.0)
 
     def longer(self, pause_s: float) -> float:
         """The delay that follows this one. Pass 0 to get the first."""

@@ -44,7 +44,7 @@ else:
 
 
 def load(name: str) -> ModuleType:
-    """Import a large module. Imports make little garbage, and looking for it would take a seventh of their time."""
+    """Import a large module with the garbage collector off, which would take a seventh of the time and find little."""
     with _loading:
         return _without_collector(name)
 
@@ -87,8 +87,12 @@ def _without_collector(name: str) -> ModuleType:
         return import_module(name)
     finally:
         if collects:
-            if gc.get_count()[0] > gc.get_threshold()[0] and not gc.get_freeze_count():
-                gc.freeze()  # these two move all objects to the oldest generation, without looking at them
+            allocations, _, _ = gc.get_count()
+            threshold, _, _ = gc.get_threshold()
+            if allocations > threshold and not gc.get_freeze_count():
+                # A collection is due. These two calls avoid it, by moving all objects to the oldest generation
+                # unexamined.
+                gc.freeze()
                 gc.unfreeze()
             gc.enable()
 
@@ -125,22 +129,22 @@ def _lock_imports(*, is_overdue: bool) -> bool:
             locks.callback(_loading.release)
         elif not is_overdue:
             return False
-        of_logging = _lock_of_logging()
-        if of_logging is not None:
-            of_logging.acquire()
-            locks.callback(_release, of_logging)
+        logging_lock = _lock_of_logging()
+        if logging_lock is not None:
+            logging_lock.acquire()
+            locks.callback(_release, logging_lock)
         _imp.acquire_lock()
         locks.callback(_imp.release_lock)
-        if not is_overdue and (_is_other_thread_importing() or of_logging is not _lock_of_logging()):
+        if not is_overdue and (_is_other_thread_importing() or logging_lock is not _lock_of_logging()):
             return False
-        if _IS_LOGGING_LATER and of_logging is not None:
-            of_logging.acquire()  # The hook of ``logging`` releases it.
+        if _IS_LOGGING_LATER and logging_lock is not None:
+            logging_lock.acquire()  # The hook of ``logging`` releases it.
         _held_during_fork.push(locks.pop_all())
         return True
 
 
 def _lock_of_logging() -> Any:
-    """None until ``logging`` has registered its hooks, which it does before it creates the root logger."""
+    """Return the lock of ``logging``, or None until its fork hooks exist. The root logger is created after them."""
     logging = sys.modules.get("logging")
     return vars(logging).get("_lock") if hasattr(logging, "root") else None
 

@@ -80,7 +80,8 @@ def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
     losses: list[JournalLoss] = []
     journal = Journal(path, kind, on_loss=losses.append)
     try:
-        back_up(journal, copy, partial(purge_raft_copy, starts_new_group=True) if kind is RAFT_FILE else None)
+        purge = partial(purge_raft_copy, starts_new_group=True) if kind is RAFT_FILE else None
+        back_up(journal, copy, purge)
     finally:
         journal.close()
     record_file_change(path, AuditEvent.BACKUP_MADE, str(copy))
@@ -121,7 +122,8 @@ def back_up(journal: Journal, target: Path, purge: Callable[[Path], None] | None
     try:
         with written_atomically(target) as new:
             with closing(connect(new, like=journal.path)) as connection:
-                connection.execute("PRAGMA synchronous = OFF")  # synced when it appears, not by the journal's thread
+                # The file is synced once, when it gets its name, so that the journal's thread need not wait for that.
+                connection.execute("PRAGMA synchronous = OFF")
                 journal.copy_into(connection)
             if purge is not None:
                 purge(new)
@@ -135,11 +137,13 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
     They remain in free pages, and in the log until a snapshot replaces it. The copy only gets a new snapshot if all its
     entries will count as committed: if it has one member, or is restored as a new group. Raises ``JournalError``.
     """
-    import tempfile  # slow to import, and every program loads this module
+    # The import is deferred, because it is slow, and every program loads this module.
+    import tempfile
 
     if not is_plain(copy):
         return
-    with tempfile.TemporaryDirectory(dir=copy.parent) as directory:  # a journal creates files beside itself
+    # The work happens in a directory of its own, because a journal creates further files beside itself.
+    with tempfile.TemporaryDirectory(dir=copy.parent) as directory:
         work = copy.rename(Path(directory, "copy"))
         with closing(Journal(work, RAFT_FILE)) as journal:
             log = RaftLog(journal)
@@ -151,13 +155,15 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
             elif found.snapshot is not None:
                 wait_for(partial(log.compact, found.snapshot.last_index))
             contents = load_contents(log, log.load_now().snapshot)
-            for numbers in () if log.is_damaged else contents.values.take_unused():
-                wait_for(partial(log.values.delete, numbers))
+            if not log.is_damaged:
+                for numbers in contents.values.take_unused():
+                    wait_for(partial(log.values.delete, numbers))
         # A plain VACUUM would build the whole new file in memory.
         copy.touch(0o600)
         try:
             with closing(connect(work)) as connection:
-                connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # no shared memory, which network disks lack
+                # In this mode SQLite needs no shared memory, which network disks lack.
+                connection.execute("PRAGMA locking_mode = EXCLUSIVE")
                 connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(copy.absolute()),))
         except sqlite3.Error as error:
             raise explain(error, copy) from error
@@ -190,15 +196,17 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
 
 
 def _copy_file(copy: Path, new: Path) -> None:
-    """Among encrypted files there is never a plain one, not even for a moment."""
-    import shutil  # slow to import, and every program loads this module
+    """Copy a backup. If the destination is encrypted, no plain file appears there, not even for a moment."""
+    # The imports are deferred, because they are slow, and every program loads this module.
+    import shutil
     import tempfile
 
     key = find_key(new)
     if key is None or not is_plain(copy):
         shutil.copyfile(copy, new)
         return
-    with tempfile.TemporaryDirectory() as directory:  # SQLite writes to the file that it reads
+    # SQLite writes to the file that it encrypts, so it gets a temporary copy.
+    with tempfile.TemporaryDirectory() as directory:
         encrypt_file(Path(shutil.copyfile(copy, Path(directory, "copy"))), new, key, PAGE_BYTES)
 
 
@@ -207,7 +215,8 @@ def _kind_of(copy: Path, path: Path) -> Schema:
 
     Raises ``Unreadable``, ``sqlite3.Error`` or ``OSError``.
     """
-    copy.open("rb").close()  # raises a clear error if there is no such file, or it is a directory
+    # This raises a clear error if there is no such file, or if it is a directory.
+    copy.open("rb").close()
     log = with_suffix_added(copy, "-wal")
     if log.exists() and log.stat().st_size > 0:
         raise Unreadable("the file has a write-ahead log next to it, so it is not a complete backup")
@@ -311,7 +320,7 @@ def leap_if_alone(path: Path, node_id: str) -> bool:
 
 def _members_of(found: StoredLog) -> bytes:
     """The latest configuration of the group, encoded."""
-    changes = [each.payloads[-1] for each in found.entries if each.kind == EntryKind.CONFIGURATION]
+    changes = [batch.payloads[-1] for batch in found.entries if batch.kind == EntryKind.CONFIGURATION]
     if changes:
         return changes[-1]
     return b"" if found.snapshot is None else found.snapshot.configuration
@@ -323,14 +332,20 @@ def _replace_log(log: RaftLog, found: StoredLog, configuration: bytes, *, leaps:
     The last entries may not have been committed, so the snapshot may contain changes that were never acknowledged.
     """
     contents = load_contents(log, found.snapshot)
-    index, term = (0, 0) if found.snapshot is None else found.snapshot[:2]
+    index = 0
+    term = 0
+    if found.snapshot is not None:
+        index = found.snapshot.last_index
+        term = found.snapshot.last_term
     for batch in found.entries:
         term = batch.term
         replay(contents.store, batch.first, [(batch.term, batch.kind, batch.payloads)], index)
         index = batch.end - 1
     snapshot = contents.store.freeze()
     wait_for(log.snapshots.begin)
-    for pieces, values in SnapshotPacker(contents.values).batches(leaped(snapshot, now_ms()) if leaps else snapshot):
+    if leaps:
+        snapshot = leaped(snapshot, now_ms())
+    for pieces, values in SnapshotPacker(contents.values).batches(snapshot):
         wait_for(partial(log.snapshots.extend, pieces, values))
     wait_for(partial(log.snapshots.finish, index, term, configuration))
     wait_for(partial(log.compact, index))

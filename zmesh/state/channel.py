@@ -37,13 +37,13 @@ JOBS_STREAM: Final = -2
 class Service(enum.IntEnum):
     """The service that a message is for: the first byte of a STATE record's payload."""
 
-    SHARDS = 0  # anti-entropy of the weak store
-    CAUSES = 1  # the causal history of the sender's agents
-    RAFT = 2
-    STRONG = 3  # commands to the Raft store, and their results
-    MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
-    JOBS = 5  # messages between the workers of a durable function and their dispatcher
-    RETAINED = 6  # reads and writes of the retained values of typed topics
+    SHARDS = 0  # The weak store runs its anti-entropy.
+    CAUSES = 1  # A node announces the causal history of its agents.
+    RAFT = 2  # The members of the Raft group replicate its log.
+    STRONG = 3  # Clients send commands to the Raft store, and get their results.
+    MEMBERS = 4  # A replica that runs on another node than its owner sends or receives a ``MemberMessage``.
+    JOBS = 5  # The workers of a durable function talk to their dispatcher.
+    RETAINED = 6  # Typed topics read and write their retained values.
 
 
 class _StateQueue:
@@ -53,7 +53,7 @@ class _StateQueue:
         self.link = link
         self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
         self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
-        # The messages of each stream, and whether they are urgent. A message stays here until all of it is sent.
+        # Each message of a stream is paired with whether it is urgent. It stays here until all of it is sent.
         self.streams: dict[int, deque[tuple[bytes, bool]]] = {}
         self.queued_bytes = 0
         self.urgent_count = 0
@@ -73,6 +73,7 @@ class _StateQueue:
 
 
 def _may_overdraw(link: Link, size: int) -> bool:
+    """Whether an urgent message of this size may be sent although the link has no room."""
     path_room = link.sending.path_room_bytes - link.pending_bytes
     return size <= SMALL_BYTES or (size <= FRAME_BYTES and path_room > -INLINE_BYTES)
 
@@ -174,7 +175,8 @@ class Channel:
         return queue
 
     async def _drain(self, queue: _StateQueue) -> None:
-        with suppress(PeerLost):  # the next tick reports the loss
+        # If the peer is lost, the next ``_tick`` reports that.
+        with suppress(PeerLost):
             while queue.streams:
                 stream = next(iter(queue.streams))
                 data, _ = queue.streams[stream][0]
@@ -185,6 +187,7 @@ class Channel:
                     await queue.link.wait_for_room(len(data), max(route.priority, MessagePriority.NORMAL))
                     queue.link.append(route, data)
                 queue.remove(stream, 0)
+                # The stream moves to the end of the dictionary, so that the streams take turns.
                 if waiting := queue.streams.pop(stream):
                     queue.streams[stream] = waiting
 
@@ -201,7 +204,7 @@ class Channel:
         for node_id, queue in list(self._queues.items()):
             if queue.link.closed is not None and self._queues.get(node_id) is queue:
                 self._lose(node_id)
-        return inf  # a link that is closed wakes the timers
+        return inf  # No timer is needed, because closing a link wakes the timers.
 
     def session_renewed(self, node_id: str) -> None:
         """Report a possible loss, because one of the two nodes has reset their session and dropped its requests."""

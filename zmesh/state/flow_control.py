@@ -27,9 +27,12 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.kv_store import KeyValue
 
-LARGE_BYTES: Final = 4 * KIB  # smaller commands, results and changes are never held back
-WINDOW_BYTES: Final = MIB  # two of the largest values: one is sent while the other is stored
-WATCH_WINDOW_BYTES: Final = 4 * MIB  # larger, because a client pauses before it resumes a watch
+# Commands, results and changes up to this size are never held back.
+LARGE_BYTES: Final = 4 * KIB
+# The window has room for two of the largest values, so that one is sent while the other is stored.
+WINDOW_BYTES: Final = MIB
+# Watches have a larger window, because a client pauses before it resumes one.
+WATCH_WINDOW_BYTES: Final = 4 * MIB
 
 Reply = Callable[[StrongMessage], None]
 
@@ -69,7 +72,10 @@ def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, messag
         room = WINDOW_BYTES - channel.queued_bytes(node_id)
         results = []
         for result in message.results:
-            results.append(result if room > 0 or len(result) <= LARGE_BYTES else b"%s%d" % (DEFERRED, len(result)))
+            if room > 0 or len(result) <= LARGE_BYTES:
+                results.append(result)
+            else:
+                results.append(b"%s%d" % (DEFERRED, len(result)))
             room -= len(result)
         message = CommandResults(message.ticket, results)
     reply(message)
@@ -101,6 +107,7 @@ class WatchSender:
         room = WATCH_WINDOW_BYTES - self._channel.queued_bytes(self._node_id)
         revision = 0
         for index, event in enumerate(message.events):
+            # The changes of one revision are never split.
             if room <= 0 and event.mod_revision != revision:
                 self._has_ended = True
                 self._reply(KeyEvents(message.watch, event.mod_revision - 1, message.events[:index]))

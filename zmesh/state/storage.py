@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from zmesh.security import Identity, StateFiles
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# The stores are loaded only on first use (see ``zmesh/state/lazy_start.py``).
+if TYPE_CHECKING:
     from zmesh.state.strong.disk import ReplicaStorage
     from zmesh.state.weak.disk import ShardsStorage
 
@@ -30,8 +31,9 @@ class StateStorage(NamedTuple):
 class VoterMemory(NamedTuple):
     """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
 
-    load: Callable[[], Sequence[str]]  # raises ``KeystoreError``
-    save: Callable[[Sequence[str]], Awaitable[None]]  # raises ``KeystoreError``
+    # Both functions raise ``KeystoreError``.
+    load: Callable[[], Sequence[str]]
+    save: Callable[[Sequence[str]], Awaitable[None]]
 
 
 class StateHome(Protocol):

@@ -22,7 +22,8 @@ from zmesh.errors import ConfigurationError, Refused
 logger = logging.getLogger("zmesh.discovery")
 
 OK: Final = 200
-MAX_SHOWN: Final = 200  # bytes of an unexpected response in an error message
+# An error message quotes at most this many bytes of an unexpected response.
+MAX_SHOWN: Final = 200
 
 
 class HttpSession:
@@ -33,7 +34,7 @@ class HttpSession:
     """
 
     def __init__(self, url: str, files: TlsFiles) -> None:
-        """Raises ``ConfigurationError`` if one of the files cannot be used."""
+        """Prepare the session without connecting. Raises ``ConfigurationError`` if a file cannot be used."""
         self._files = files
         self._versions = _versions(files)
         self._context = tls_context(files) if url.startswith("https:") else None
@@ -47,7 +48,8 @@ class HttpSession:
             connector = aiohttp.TCPConnector(limit=0, resolver=_NameResolver())
             self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
         self._reload_changed_files()
-        data = BytesIO(body) if body else None  # aiohttp warns about large bodies of type bytes
+        # aiohttp warns about large bodies of type bytes.
+        data = BytesIO(body) if body else None
         tls = self._context or True
         return await self._session.request(method, url, params=query, data=data, headers=headers, ssl=tls)
 
@@ -58,7 +60,7 @@ class HttpSession:
         self._versions = versions
         try:
             self._context = tls_context(self._files)
-        except ConfigurationError as error:  # normal while only one file of a pair has been replaced
+        except ConfigurationError as error:  # This is normal while only one file of a pair has been replaced.
             logger.info("keeping the previous TLS certificates: %s", error)
 
     def tls_refusal(self, url: str, error: BaseException) -> Refused | None:
@@ -75,7 +77,8 @@ class HttpSession:
             return None
         if self._files.cert is None:
             return Refused(f"{url} requires a client certificate: add ?cert=FILE&key=FILE to the address")
-        reason = alert.partition("ALERT_")[2].replace("_", " ").lower()
+        _, _, alert_name = alert.partition("ALERT_")
+        reason = alert_name.replace("_", " ").lower()
         return Refused(
             f"{url} rejected the client certificate {self._files.cert} ({reason}): check that it has not expired, "
             "allows client authentication, and is signed by a CA that the server trusts"
@@ -93,7 +96,9 @@ def reason_of(error: BaseException) -> str:
         return str(error)
     cause = error.os_error
     is_from_system = cause.errno in errno.errorcode and not isinstance(cause, ssl.SSLError)
-    return os.strerror(cause.errno) if cause.errno and is_from_system else str(cause) or type(cause).__name__
+    if cause.errno and is_from_system:
+        return os.strerror(cause.errno)
+    return str(cause) or type(cause).__name__
 
 
 def ssl_error_behind(error: BaseException | None) -> ssl.SSLError | None:
@@ -128,7 +133,8 @@ def tls_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def _load_client_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
-    def refuse_passphrase() -> NoReturn:  # OpenSSL would otherwise prompt for it on the terminal
+    # Without this callback, OpenSSL would prompt for the passphrase on the terminal.
+    def refuse_passphrase() -> NoReturn:
         raise ConfigurationError(f"the key in {key or cert} is encrypted: remove its passphrase with 'openssl pkey'")
 
     try:
@@ -157,7 +163,7 @@ def _versions(files: TlsFiles) -> list[tuple[int, int, int] | None]:
 
 
 class _NameResolver(aiohttp.ThreadedResolver):
-    """Also works when Python has closed the thread pools: a node that leaves at exit still removes its entries."""
+    """A resolver that still works after Python has closed its thread pools, so a node can deregister at exit."""
 
     async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
         try:

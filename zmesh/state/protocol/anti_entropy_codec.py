@@ -21,9 +21,10 @@ from zmesh.state.protocol.crdt import MAX_SUM, MAX_VALUE_BYTES, CrdtItem
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]
 _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
-# A step of a patch: the number of bytes of the base to skip, the number to copy, and the bytes to insert after them.
+# An edit has the number of bytes of the base to skip, the number to copy, and the bytes to insert after them.
 Edit = tuple[_Count, _Count, bytes]
-History = tuple[tuple[Dot, ...], _Bytes, _Bytes]  # the clock, name and value of an item
+# A patch edits these parts of an item: its clock, its name and its value.
+History = tuple[tuple[Dot, ...], _Bytes, _Bytes]
 
 
 class _ReplicaContext(Struct, array_like=True, gc=False):
@@ -44,15 +45,15 @@ def _encode_context(value: object) -> object:
 
 
 def _decode_context(_: type, value: object) -> CausalContext:
-    """Raises ``msgspec.ValidationError``, and ``ValueError`` for a span that ends before it begins."""
+    """Build a context from its wire form. Raises ``msgspec.ValidationError`` or ``ValueError`` if that is invalid."""
     return _context_of(msgspec.convert(value, list[_ReplicaContext]))
 
 
 def _context_of(found: list[_ReplicaContext]) -> CausalContext:
-    if any(first > last for each in found for first, last in each.spans):
+    if any(first > last for entry in found for first, last in entry.spans):
         raise ValueError("invalid range of updates: its end is before its start")
-    vector = {each.replica_id: each.last for each in found if each.last}
-    return CausalContext(vector, {each.replica_id: each.spans for each in found if each.spans})
+    vector = {entry.replica_id: entry.last for entry in found if entry.last}
+    return CausalContext(vector, {entry.replica_id: entry.spans for entry in found if entry.spans})
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_context).encode

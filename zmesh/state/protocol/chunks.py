@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 from zmesh.errors import MessageTooLarge
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
-JOBS: Final = "~job/"  # followed by the name of a function and a slash
+# In the keys of jobs, this prefix is followed by the function's name and a slash.
+JOBS: Final = "~job/"
 CHUNKS: Final = "chunk/"
 STATE_CHUNKS: Final = f"{JOBS}~state/"
 # A value of 16 MiB fits together with its encoding, and with small arguments or fields beside it.
@@ -37,8 +38,12 @@ class ChunkReference(NamedTuple):
         return _MARK + _FIELDS.pack(*self)
 
     def chunk_keys(self, key: str) -> list[str]:
-        name, _, rest = key.removeprefix(JOBS).partition("/")
-        root, path = (f"{JOBS}{name}/", rest) if key.startswith(JOBS) else (STATE_CHUNKS, key)
+        if key.startswith(JOBS):
+            name, _, path = key.removeprefix(JOBS).partition("/")
+            root = f"{JOBS}{name}/"
+        else:
+            root = STATE_CHUNKS
+            path = key
         return [f"{root}{CHUNKS}{number}/{path} {self.upload_id.hex()}" for number in range(self.chunks)]
 
     def manifest_key(self, key: str) -> str:
@@ -56,7 +61,9 @@ def reference_in(value: bytes) -> ChunkReference | None:
 def manifests_of(prefix: str) -> str:
     """The prefix of the manifests of all keys with a prefix, which includes the name of a function or an actor."""
     name, _, rest = prefix.removeprefix(JOBS).partition("/")
-    return f"{JOBS}{name}/{CHUNKS}manifest/{rest}" if prefix.startswith(JOBS) else f"{JOBS}{name}/state/{rest}"
+    if prefix.startswith(JOBS):
+        return f"{JOBS}{name}/{CHUNKS}manifest/{rest}"
+    return f"{JOBS}{name}/state/{rest}"
 
 
 def owner_of(key: str) -> str:
@@ -64,8 +71,11 @@ def owner_of(key: str) -> str:
     name, _, rest = key.removeprefix(JOBS).partition("/")
     if not (key.startswith(JOBS) and rest.startswith(CHUNKS)):
         return ""
-    path = rest.removeprefix(CHUNKS).partition("/")[2].rpartition(" ")[0]
-    return path if key.startswith(STATE_CHUNKS) else f"{JOBS}{name}/{path}"
+    _number, _, path_and_id = rest.removeprefix(CHUNKS).partition("/")
+    path, _, _upload_id = path_and_id.rpartition(" ")
+    if key.startswith(STATE_CHUNKS):
+        return path
+    return f"{JOBS}{name}/{path}"
 
 
 def needs_chunks(value: bytes) -> bool:
@@ -74,7 +84,8 @@ def needs_chunks(value: bytes) -> bool:
 
 def checked_size(data: bytes, what: str, *, is_json: bool = False) -> bytes:
     """Return an encoded value of a job or a keyed agent. Raises ``MessageTooLarge``."""
-    if len(data) > (MAX_JSON_VALUE_BYTES if is_json else MAX_VALUE_BYTES):
+    limit_bytes = MAX_JSON_VALUE_BYTES if is_json else MAX_VALUE_BYTES
+    if len(data) > limit_bytes:
         raise MessageTooLarge(
             f"{what}: {len(data):,} bytes, but the limit for one value is 16 MiB: split the data, or keep it in an "
             "object store or a database, and pass a reference to it"

@@ -16,9 +16,11 @@ from zmesh.state.protocol.kv_codec import decode_command
 from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
 from zmesh.state.protocol.raft.messages import EntryKind
 
-ORIGIN_BYTES: Final = 16  # the id of a group that was founded, or restored from a backup
+# A group that was founded, or restored from a backup, has an id of this size. A recovery appends its time.
+ORIGIN_BYTES: Final = 16
 TIME_BYTES: Final = 8
-LEAP: Final = 1 << 32  # more revisions and leases than the old group can have issued without this replica
+# The old group cannot have issued this many revisions or leases without this replica.
+LEAP: Final = 1 << 32
 
 
 def is_recovered(group_id: bytes) -> bool:

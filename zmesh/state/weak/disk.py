@@ -37,22 +37,24 @@ def fresh_replica_id(node_id: str, incarnation: int) -> str:
 
 def writer_of(replica_id: str) -> str:
     """The name of the node that has created a replica id."""
-    return replica_id.partition("~")[0]
+    node_id, _, _ = replica_id.partition("~")
+    return node_id
 
 
 def is_id_of_disk(replica_id: str) -> bool:
     """Whether a replica id is that of a disk. A process's id is longer, because an incarnation is a time in ms."""
-    return len(replica_id.partition("~")[2]) == ID_CHARS
+    _, _, suffix = replica_id.partition("~")
+    return len(suffix) == ID_CHARS
 
 
 class ShardsDisk(MarkerDisk, Protocol):
     """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
 
-    replica_id: str  # the name under which this node writes
+    replica_id: str  # This node writes under this id.
     is_ephemeral: bool  # Nothing outlives the process.
     shards: dict[int, Shard]
-    last_counters: dict[int, int]  # the last dot counter of each dropped shard
-    incomplete: Mapping[int, str]  # shards that may lack acknowledged writes, with the reason
+    last_counters: dict[int, int]  # Each dropped shard keeps the counter of its last dot.
+    incomplete: Mapping[int, str]  # These shards may lack acknowledged writes. Each maps to the reason.
 
     def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
         """Write all changes in one transaction. ``dropped`` has the last counters of shards to delete."""
@@ -187,8 +189,11 @@ def restore(disk: ShardsDisk, number: int, stored_context: bytes, items: Mapping
 def read_context(stored_context: bytes, items: Mapping[str, bytes]) -> tuple[CausalContext, int, bool]:
     """Decode a stored shard's context and last counter, and return whether the shard is split."""
     context, last_counter = decode_context(stored_context)
+    # A split shard stores its context in one row per writer, under the empty key.
     entries = [blob for row_key, blob in items.items() if not key_of_row(row_key)]
-    return decode_entries(entries) if entries else context, last_counter, bool(entries)
+    if entries:
+        return decode_entries(entries), last_counter, True
+    return context, last_counter, False
 
 
 def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:

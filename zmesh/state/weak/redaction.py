@@ -24,9 +24,11 @@ from zmesh.state.protocol.crdt import Commit, ItemKind, ItemRow, Shard
 from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck
 from zmesh.state.weak.disk import ShardsDisk
 
-WEAK_STORE: Final = "shards"  # the source of the incident while unreadable values stay on the disk
+# The incident about unreadable values that stay on the disk names this source.
+WEAK_STORE: Final = "shards"
 
-_Cell = tuple[str, int, bytes]  # identifies a row by its key, kind and name
+# A row is identified by its key, kind and name.
+_Cell = tuple[str, int, bytes]
 _Dots = dict[_Cell, tuple[Dot, ...]]
 
 
@@ -34,18 +36,21 @@ class _ShardOnDisk:
     """How a shard on the disk differs from the copy in memory."""
 
     def __init__(self) -> None:
+        # These unreadable items are only in memory.
         self.omitted: _Dots = {}
-        self.staying: _Dots = {}  # unreadable items that stay on disk, because they may exist nowhere else
-        self.elsewhere = CausalContext()  # the writes that other nodes have stored
+        # These unreadable items stay on the disk, because they may exist nowhere else.
+        self.staying: _Dots = {}
+        # Other nodes have reported that they have stored these writes.
+        self.elsewhere = CausalContext()
 
 
 class UnreadableValues:
     """Filters the commits of the weak store. Used on the event loop's thread."""
 
     def __init__(self, may_read: Callable[[str], bool]) -> None:
-        self.is_restricted = False  # whether there are keys that this node may not read
-        self.has_deleted = False  # whether unreadable values were deleted since the last scrub
-        self.must_rewrite = False  # the file may have remains that were deleted without being overwritten
+        self.is_restricted = False  # There are keys that this node may not read.
+        self.has_deleted = False  # Unreadable values were deleted since the last scrub.
+        self.must_rewrite = False  # The file may have remains that were deleted without being overwritten.
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
@@ -58,9 +63,12 @@ class UnreadableValues:
             state = self._shards.get(number)
             if state is None and not is_restricted:
                 continue
-            filtered = {cell[0] for cell in chain(state.omitted, state.staying)} if state is not None else set()
+            filtered: set[str] = set()
+            if state is not None:
+                filtered = {key for key, _kind, _name in chain(state.omitted, state.staying)}
             for key in copy.shard.all_keys():
-                if self._may_read(key) == (key in filtered):
+                was_readable = key not in filtered
+                if self._may_read(key) != was_readable:
                     copy.shard.store_again(key)
 
     def to_store(self, number: int, shard: Shard, commit: Commit) -> Commit:
@@ -77,7 +85,8 @@ class UnreadableValues:
         cell = row.key, row.kind, row.name
         omitted = set(state.omitted.pop(cell, ()))
         # The commit that splits a shard deletes the row that had all totals of a counter after it adds the new rows.
-        omitted.update(state.omitted.get((row.key, row.kind, b""), ()) if row.kind == ItemKind.COUNTER else ())
+        if row.kind == ItemKind.COUNTER:
+            omitted.update(state.omitted.get((row.key, row.kind, b""), ()))
         stayed = state.staying.pop(cell, ())
         if self._may_read(row.key):
             return row
@@ -119,7 +128,7 @@ class UnreadableValues:
 
     def staying(self) -> set[str]:
         """The keys that this node may not read, and that are still on its disk."""
-        return {cell[0] for state in self._shards.values() for cell in state.staying}
+        return {key for state in self._shards.values() for key, _kind, _name in state.staying}
 
 
 class DiskRedactor:
@@ -146,7 +155,8 @@ class DiskRedactor:
         self._incidents = incidents
         self._file_name = file_name
         self._unreadable = UnreadableValues(access_check.may_read)
-        self._reader: Actor | None = None  # this node's identity when its rights were last applied to the disk
+        # This node had this identity when its rights were last applied to the disk.
+        self._reader: Actor | None = None
         self._rights_since = 0.0
 
     @property

@@ -22,7 +22,8 @@ from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Jour
 from zmesh.errors import JournalError, check
 
 SHARDS: Final = 64
-RESTORED: Final = "it was restored from a copy"  # a reason in ``incomplete``
+# After a restore, every shard is ``incomplete`` for this reason.
+RESTORED: Final = "it was restored from a copy"
 
 _ITEMS_TABLE: Final = (
     "CREATE TABLE items (place BLOB PRIMARY KEY, blob BLOB NOT NULL, checksum INTEGER NOT NULL) WITHOUT ROWID"
@@ -73,7 +74,8 @@ class Shards:
         self._journal = journal
         self._chain = DependentWrites(journal)
         self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
-        self.marker = journal.run(_read_marker)  # see ``write_marker``; empty if there is none, or it is damaged
+        # The marker is empty if ``write_marker`` has stored none, or if it is damaged.
+        self.marker = journal.run(_read_marker)
 
     def write_marker(self, marker: bytes, done: Done[None] | None = None) -> None:
         """Replace the ``DiskMarker``, a few bytes about the file itself. Earlier versions leave it untouched."""
@@ -90,7 +92,7 @@ class Shards:
         is_any_split = False
         for shard, context, items, is_split in changes:
             is_any_split = is_any_split or is_split
-            first = _first(shard)
+            first = _shard_prefix(shard)
             put.append(_pack_row(first, context))
             for key, blob in items.items():
                 row_key = first + key.encode()
@@ -102,11 +104,15 @@ class Shards:
 
         def write(connection: sqlite3.Connection) -> None:
             _DELETE.run(connection, gone)  # Delete first, to make room for the new rows.
-            if added := sum(len(row[0]) + len(row[1]) for row in put if row[0][1:2] > b"\0"):
+            # Only items claim room. The rows of contexts have no key, or one that begins with NUL.
+            added = sum(len(row_key) + len(blob) for row_key, blob, _checksum in put if row_key[1:2] > b"\0")
+            if added:
                 self._journal.claim(added)
             _PUT.run(connection, put)
-            if is_any_split and connection.execute("PRAGMA user_version").fetchone()[0] < _VERSION_WITH_SPLIT_SHARDS:
-                connection.execute(f"PRAGMA user_version = {_VERSION_WITH_SPLIT_SHARDS}")
+            if is_any_split:
+                (version,) = connection.execute("PRAGMA user_version").fetchone()
+                if version < _VERSION_WITH_SPLIT_SHARDS:
+                    connection.execute(f"PRAGMA user_version = {_VERSION_WITH_SPLIT_SHARDS}")
 
         self._chain.submit(write, done)
 
@@ -116,7 +122,7 @@ class Shards:
         The new context must contain this node's own counter, so that the node can write to the shard again under the
         same id.
         """
-        left = [] if context is None else [_pack_row(_first(shard), context)]
+        left = [] if context is None else [_pack_row(_shard_prefix(shard), context)]
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute(_DROP, _bounds(shard))
@@ -153,13 +159,13 @@ def _read_marker(connection: sqlite3.Connection) -> bytes:
     return next((value for value, checksum in rows if isinstance(value, bytes) and crc32(value) == checksum), b"")
 
 
-def _first(shard: int) -> bytes:
+def _shard_prefix(shard: int) -> bytes:
     check(0 <= shard < SHARDS, "a shard number is outside the range 0 to 63")
     return bytes((shard,))
 
 
 def _bounds(shard: int) -> tuple[bytes, bytes]:
-    return _first(shard), bytes((shard + 1,))
+    return _shard_prefix(shard), bytes((shard + 1,))
 
 
 def _pack_row(row_key: bytes, blob: bytes) -> _Row:
@@ -168,14 +174,14 @@ def _pack_row(row_key: bytes, blob: bytes) -> _Row:
     So the shard of a damaged blob is still known, and most damage is in blobs.
     """
     key_crc = crc32(row_key)
-    return row_key, blob, key_crc >> 1 << _BLOB_BITS | crc32(blob, key_crc)
+    return row_key, blob, ((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)
 
 
 def _is_whole(row_key: object, blob: object, checksum: object) -> bool:
     if not (isinstance(row_key, bytes) and isinstance(blob, bytes)):
         return False
     key_crc = crc32(row_key)  # ``_pack_row`` is inlined here, because this runs for every row of the file.
-    return key_crc >> 1 << _BLOB_BITS | crc32(blob, key_crc) == checksum
+    return (((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)) == checksum
 
 
 def has_intact_key(row_key: object, checksum: object) -> bool:
@@ -224,7 +230,11 @@ def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
     if not count:
         return []
     rows = connection.execute(_ALL).fetchall()
-    kept = [row for row in rows if _is_whole(*row) and row[0][0] not in shards]
+    kept = [
+        (row_key, blob, checksum)
+        for row_key, blob, checksum in rows
+        if _is_whole(row_key, blob, checksum) and row_key[0] not in shards
+    ]
     connection.execute("DELETE FROM items")
     _PUT.run(connection, kept)
     mark_damaged(connection, shards, "it was corrupt, and was dropped")

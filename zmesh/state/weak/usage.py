@@ -19,7 +19,10 @@ MAX_NEEDS: Final = 16  # Each new need may cost a round trip, so a node with mor
 
 
 class ShardUse:
-    """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup."""
+    """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup.
+
+    It also tracks the users' *needs*: the keys, or single parts of sets and maps, whose changes this node must get.
+    """
 
     __slots__ = (
         "earlier_needs",
@@ -37,23 +40,24 @@ class ShardUse:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.shard: Shard | None = None  # None while the shard is not in use
-        self.writable: Shard | None = None  # the same copy, once it may be written to
-        self.is_touched = False  # whether the shard was used since the last check for idle shards
+        # The copy is None while the shard is not in use. ``writable`` is the same copy, once it may be written to.
+        self.shard: Shard | None = None
+        self.writable: Shard | None = None
+        self.is_touched = False  # The shard was used since the last check for idle shards.
         self.used_at = 0.0
-        self.watchers = 0  # the number of watches, which keep the shard in use
-        self.is_synchronised = False  # another node's copy has been merged into this one
-        self.was_read = False  # only the first reader of a copy asks all replicas
+        self.watchers = 0  # Watches and waiting operations keep the shard in use.
+        self.is_synchronised = False  # Another node's copy has been merged into this one.
+        self.was_read = False  # Only the first reader of a copy asks all replicas.
         self.synchronised: asyncio.Event = asyncio.Event()
-        self.needs: set[Need] = (
-            set()
-        )  # These were used since the last ``age_needs``, and the copy is up to date in them.
+        # These needs were used since the last ``age_needs``, and the copy is up to date in them.
+        self.needs: set[Need] = set()
         self.earlier_needs: set[Need] = set()  # These were used in the period before, or are being fetched.
 
     def is_following(self, need: Need) -> bool:
         """Whether the copy gets the changes that a user needs, and has the earlier ones."""
         needs = self.needs
-        return need in needs or WHOLE_SHARD in needs or (need[0], None) in needs
+        key, _part = need
+        return need in needs or WHOLE_SHARD in needs or (key, None) in needs
 
     @property
     def followed(self) -> set[Need] | None:
@@ -104,7 +108,7 @@ class KeyWatchers:
         self._pauses = PausedWatches(incidents)
         self._keys: dict[str, dict[asyncio.Event, None]] = {}
         self._prefixes: dict[asyncio.Event, tuple[str, dict[str, None]]] = {}
-        self.rights_version = 0  # grows whenever this node's rights may have changed
+        self.rights_version = 0  # This grows whenever this node's rights may have changed.
         self._is_closed = False
 
     def __bool__(self) -> bool:
