@@ -379,11 +379,12 @@ class Shortage(enum.IntFlag):
     """The resources that a node lacks."""
 
     NONE = 0
-    FILES = 1  # it has reached its limit of open files, or nearly
+    FILES = 1  # The node has reached, or nearly reached, its limit of open files.
     CPU = 2
 
 
-LatenessCause = tuple[IncidentKind, str]  # a kind, and a clause with the cause and its remedy
+# A cause is the kind of an incident, and a clause that explains it and gives the remedy.
+LatenessCause = tuple[IncidentKind, str]
 
 
 def lateness_cause(own: int, peer: NodeRecord | None) -> LatenessCause | None:
@@ -446,7 +447,8 @@ class IncidentLog:
         """
         lasting = self._lasting.setdefault(kind, {})
         shown = kind
-        if source not in lasting or lasting[source].kind != kind:  # a fault that began before the shortage stays
+        # A fault that began before a shortage keeps its kind, and is not blamed on that shortage.
+        if source not in lasting or lasting[source].kind != kind:
             suspected = reason
             shown, reason = self._diagnose(kind, source, reason, symptom)
             if source in lasting and lasting[source].kind != shown:

@@ -97,4 +97,5 @@ class SimulatedRulings:
 
 
 def _forged(violation: ProtocolViolation) -> None:
-    raise violation  # nobody forges anything in a simulation
+    # Nobody forges anything in a simulation, so a violation is a bug.
+    raise violation

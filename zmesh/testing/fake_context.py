@@ -126,7 +126,8 @@ class _ScriptedJob(Invocation):
         return hashlib.blake2b(ascii((self.job_id, name, self._keys[name])).encode(), digest_size=16).hexdigest()
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        _ = step.identity  # raises for arguments that a job would refuse
+        # Reading the identity raises an error for arguments that a job would refuse.
+        _ = step.identity
         step.remember_arguments()
         self.steps.append(step.name)
         return self._run(step)

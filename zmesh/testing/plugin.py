@@ -43,7 +43,8 @@ __all__ = [
     "resume",
     "simulation",
 ]
-__tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
+# This makes pytest show the frames of users' tests and programs, and hide those of this module.
+__tracebackhide__ = True
 
 DEFAULT_SEEDS: Final = 10
 FIXTURES: Final = frozenset(("simulation", "cut", "lose", "pause", "resume", "kill", "power_off", "restart", "heal"))
@@ -181,7 +182,8 @@ def _directed(item: Any, test: Callable[..., Any]) -> Callable[..., None]:
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, Any, Any]:
     """Run async fixtures that take one of the fixtures above on the virtual clock too."""
-    function = inspect.unwrap(fixturedef.func)  # early versions of pytest-asyncio have wrapped it by now
+    # Early versions of pytest-asyncio have already wrapped the function.
+    function = inspect.unwrap(fixturedef.func)
     is_generator = inspect.isasyncgenfunction(function)
     if FIXTURES.isdisjoint(fixturedef.argnames) or not (is_generator or inspect.iscoroutinefunction(function)):
         return (yield)

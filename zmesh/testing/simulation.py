@@ -25,7 +25,8 @@ from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation,
 # Each run of a program has a loop of its own, on the clock of its host: it is paused, slowed and killed like any
 # other process. A killed program runs no further, not even its ``finally`` blocks.
 
-__tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
+# This makes pytest show the frames of users' tests and programs, and hide those of this module.
+__tracebackhide__ = True
 
 T = TypeVar("T")
 Main = Callable[["Place"], Coroutine[Any, Any, None]]

@@ -294,7 +294,7 @@ class Journal:
     def _report_unexpected(self, error: Exception) -> None:
         try:
             self._call(_raise, error)
-        except Exception:  # there is no event loop, or it is closed
+        except Exception:  # There is no event loop, or it is closed.
             logger.error(
                 "unexpected error in the writer thread of the journal %s; it keeps running", self.path, exc_info=error
             )
@@ -563,7 +563,7 @@ class Journal:
     def _schedule_callbacks(self, finished: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
         try:
             self._call(self._run_callbacks, finished, reports)
-        except RuntimeError as error:  # the event loop is closed, and with it all waiting callers
+        except RuntimeError as error:  # The event loop is closed, so no caller is waiting any more.
             logger.warning(
                 "%d write results of the journal %s could not be reported to their callers: %s",
                 len(finished),

@@ -205,7 +205,8 @@ class Transaction:
         self._timeout_s = timeout_s
         self._seen: dict[str, KeyValue | None] = {}
         self._written: dict[str, bytes | None] = {}
-        self._spoilt = ""  # a key that its own function has written in another way after reading it
+        # The transaction's function has read this key, and then written it outside the transaction.
+        self._spoilt = ""
 
     def _record_writes(self, keys: Iterable[str]) -> None:
         """Record that the function wrote these keys without this transaction."""
@@ -268,7 +269,8 @@ class Transaction:
 
 
 RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
-MAX_SPOILT: Final = 5  # successive runs of a function that has made its own commit impossible
+# A transaction fails after this many successive runs in which its function has made its own commit impossible.
+MAX_SPOILT: Final = 5
 
 
 def _record_writes(keys: Iterable[str]) -> None:

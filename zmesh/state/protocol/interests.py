@@ -20,7 +20,8 @@ Need: TypeAlias = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
 Interests: TypeAlias = frozenset[int] | None
 
-_EVERYTHING: Final = (-1,)  # no hash is negative
+# This interest stands for all changes. It cannot collide with a hash, because no hash is negative.
+_EVERYTHING: Final = (-1,)
 MAX_NAME_BYTES: Final = 512  # A scope names the whole key instead of a longer element or field.
 
 

@@ -34,7 +34,8 @@ class AuthorizedStore(StrongStore):
         self.compacts_by_age = store.compacts_by_age
         self.on_absence = store.on_absence
         self._store = store
-        self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())  # only members check leases
+        # Only members of the Raft group check the keys of leases.
+        self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())
 
     @property
     def absence(self) -> str:

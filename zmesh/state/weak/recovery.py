@@ -14,7 +14,8 @@ from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards
 from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.tables import RESTORED
 
-QUORUMS: Final = "quorums"  # the source of the incident while copies catch up
+# The incident about copies that are catching up names this source.
+QUORUMS: Final = "quorums"
 
 
 class RollbackRecovery:
