@@ -15,32 +15,24 @@ from msgspec import Struct, field
 
 from tests.subjects.faults import faults_with_disks
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import (
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.effects import (
     Acked,
-    AntiEntropy,
-    AntiEntropySettings,
     Dropped,
     Effect,
     KeysChanged,
     SendShardMessage,
     Synchronised,
 )
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
     encode_anti_entropy,
 )
 from zmesh.state.protocol.anti_entropy_messages import ReadRequest
-from zmesh.state.protocol.crdt import (
-    SHARDS,
-    Commit,
-    CrdtItem,
-    Dot,
-    HybridClock,
-    ItemKind,
-    Shard,
-    put_versioned,
-    shard_of,
-)
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import SHARDS, Commit, CrdtItem, ItemKind, Shard, shard_of
+from zmesh.state.protocol.crdt_values import HybridClock, put_versioned
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.state.weak.disk import MemoryDisk, changes_of, restore
@@ -380,7 +372,7 @@ class StoreProcess(Process):
         """As a quorum would: have others say that they have it, and ask one for what it has."""
         self._count += 1
         self._claims[self._count] = claimed
-        self._perform(self.machine.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
+        self._perform(self.machine.quorums.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
         self.host.after(CLAIMED_S, self._forget, self._count)
         layout = self._layout()
         node = self._rng.choice(layout.replicas[claimed.shard])
@@ -390,7 +382,7 @@ class StoreProcess(Process):
             self._perform([SendShardMessage(node, read, is_urgent=True)])
 
     def _forget(self, ticket: int) -> None:
-        self.machine.forget(ticket)
+        self.machine.quorums.forget(ticket)
         del self._claims[ticket]
 
     def _change(self, shard: Shard, key: str, written: Written) -> None:

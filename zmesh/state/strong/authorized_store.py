@@ -7,7 +7,8 @@ from contextlib import aclosing
 
 from zmesh.errors import NetworkError
 from zmesh.security.policy.enforcer import AccessControl
-from zmesh.state.protocol.kv_store import HeldLease, KeyValue, Read, Txn, TxnDone
+from zmesh.state.protocol.kv_store import KeyValue, Read, Txn, TxnDone
+from zmesh.state.protocol.lease_clocks import HeldLease
 from zmesh.state.strong.access_check import StrongAccessCheck
 from zmesh.state.strong.store import StrongStore
 
@@ -33,7 +34,8 @@ class AuthorizedStore(StrongStore):
         self.compacts_by_age = store.compacts_by_age
         self.on_absence = store.on_absence
         self._store = store
-        self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())  # only members check leases
+        # Only members of the Raft group check the keys of leases.
+        self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())
 
     @property
     def absence(self) -> str:

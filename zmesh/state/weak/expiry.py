@@ -9,9 +9,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.clock_steps import ClockSteps
-from zmesh.state.protocol.anti_entropy import ShardCopy
+from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import MAX_LEFT_MS, ItemMessage, Push, ShardPage
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, CrdtItem, Dot
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem
+from zmesh.state.protocol.crdt_values import MAX_SKEW_MS
 from zmesh.state.weak.committer import Committer
 
 # A removed item may still be in a message that waits for a commit, so its ttl is kept for at least this long.
@@ -22,7 +24,7 @@ PRUNE_S: Final = 60.0
 
 class _RunningTtl(Struct, frozen=True, gc=False):
     key: str
-    ends_at_ms: int  # by the steady clock, which is the wall clock without its steps
+    ends_at_ms: int  # This time is on the steady clock, which is the wall clock without its steps.
     given_ms: int  # The item was written or received with this ``expires_ms``.
 
 
@@ -57,7 +59,7 @@ class ItemTtls:
         self._pruned_size = 0
 
     def open(self, copies: Mapping[int, ShardCopy]) -> None:
-        """``copies`` is a live view of this node's copies."""
+        """Start to work on ``copies``, which must be a live view of this node's copies."""
         self._copies = copies
 
     def __len__(self) -> int:

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from tests.support.wire.ends import check_ends
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.anti_entropy import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.pages import context_bytes, cut, item_bytes, pack
 from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
     decode_context,
@@ -42,17 +43,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.anti_entropy_pages import context_bytes, cut, item_bytes, pack
-from zmesh.state.protocol.crdt import (
-    BucketHashes,
-    CausalContext,
-    CrdtItem,
-    Dot,
-    ItemKind,
-    KeyDelta,
-    bucket_of,
-    shard_of,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import BucketHashes, CrdtItem, ItemKind, KeyDelta, bucket_of, shard_of
 
 HASHES = re.compile(r"^\| `(\w+)` \| (\d+) \| (\d+) \| ([0-9a-f]{16}) \|$", re.MULTILINE)
 LIMIT_BYTES = 256 * 1024

@@ -1,0 +1,318 @@
+"""The data of anti-entropy: the copies of shards on this node, and what it knows about those on other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final
+
+from msgspec import Struct, field
+
+from zmesh.state.protocol.anti_entropy_messages import (
+    Cursor,
+    ShardDigest,
+)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import MANY_WRITERS, SHARDS, KeyDelta, Shard
+from zmesh.state.protocol.interests import (
+    Interests,
+    Need,
+    ShardObservers,
+    ShardScope,
+    interest_in_removals,
+    short_hash,
+)
+
+# A download moves to another node that has the data after this time, which doubles until a page arrives.
+PAGE_TIMEOUT_S: Final = 5.0
+
+# An observer of only some changes skips one round of comparisons for every so many writers of the shard.
+WRITERS_PER_ROUND: Final = 4
+
+# An observer of a projection compares at most once in this many rounds, if its context has at most ``FEW_SPANS`` gaps.
+# More gaps would make each commit slower.
+PROJECTION_ROUNDS: Final = 15
+FEW_SPANS: Final = 100
+# A request counts as lost after this time, because a node before version 0.8 may drop it without saying so.
+LOST_AFTER_S: Final = 60.0
+
+NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
+
+
+class AntiEntropySettings(Struct, frozen=True):
+    """Limits that a simulation sets lower."""
+
+    # An observer's copy is kept this long after its last use.
+    linger_s: float = 60.0
+    # Messages are split at this size, so that they stay below 256 KiB with a context. A larger value is sent alone.
+    piece_bytes: int = 192 * 1024
+    # If a shard has at most this many writers, its observers get all changes, because that is cheap.
+    few_writers: int = 8
+    # Up to this many observers get each change at once. More observers get batches.
+    few_readers: int = 8
+    many_writers: int = MANY_WRITERS
+
+
+class KnownPlacement:
+    """Which nodes hold each shard, as far as this node knows. ``AntiEntropy.place`` updates it."""
+
+    def __init__(self) -> None:
+        # Each placement that the mesh agrees on has a higher epoch. 0 means that none is known yet.
+        self.epoch = 0
+        # These are the replicas of this epoch, indexed by shard number.
+        self.replicas: Sequence[tuple[str, ...]] = [()] * SHARDS
+        # The replicas of the previous epoch are kept only while shards are moving.
+        self.previous_replicas: Sequence[tuple[str, ...]] = ()
+        # These nodes stand in for the replicas of a shard while none of those is reachable.
+        self.fallback_replicas = NOBODY
+
+    def replicas_of(self, number: int) -> dict[str, None]:
+        """The nodes that hold the shard and push changes to each other, whether or not they count for quorums."""
+        before = self.previous_replicas[number] if self.previous_replicas else ()
+        return dict.fromkeys((*self.replicas[number], *before, *self.fallback_replicas.get(number, ())))
+
+
+class PeerCopy(Struct):
+    """What is known about another node's copy, from its last digest over the current connection."""
+
+    context: CausalContext
+    epoch: int
+    # One of the two copies may have missed a removal although its context covers it. Only a listing can show that.
+    may_differ: bool
+    scope: ShardScope | None = None  # That node keeps only this part of the shard.
+    is_projected: bool = False  # ``context`` has only the part in this node's scope.
+
+
+class Download(Struct):
+    """A transfer of items and removals that this copy lacks."""
+
+    node: str
+    # The next page is due at this time. It is None while the previous page is being committed.
+    deadline: float | None
+    # These were the copy's ``announced`` interests when the download began.
+    interests: Interests = None
+    scope: ShardScope | None = None
+    requested_at: float = 0.0
+    is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
+    # The copy had this hash when the page was requested. The page repeats it, which identifies outdated pages.
+    total: int = 0
+    # The context of the first page is kept here, and joined once all pages have arrived.
+    context: CausalContext | None = None
+    after: Cursor | None = None
+    # This turns false if the other copy lists an item that is known here to be removed.
+    is_exact: bool = True
+
+
+class ShardCopy(Struct):
+    """A shard on this node, and the known state of its copies on other nodes.
+
+    The copy is either a *replica*, which the placement has assigned to this node, or an *observer*, which exists
+    because this node uses the shard. An observer gets its changes from one replica, its *home*. If the shard has many
+    writers, the home describes only the part that the observer needs, which is called a *projection*.
+    """
+
+    number: int
+    shard: Shard
+    # An ephemeral copy is not stored on disk. It borrows a replica id, and passes the id on when it is dropped.
+    is_ephemeral: bool = False
+    is_replica: bool = False
+    # These other nodes hold the shard. They include fallback replicas, and the previous replicas during a move.
+    replicas: tuple[str, ...] = ()
+    # These are only the replicas of the current epoch.
+    placed_on: tuple[str, ...] = ()
+    # The copy is kept while it has local users, and then until ``used_until``.
+    uses: int = 0
+    used_until: float = 0.0
+    # An observer gets its changes from this replica. The string is empty if there is no home.
+    home: str = ""
+    # This counter rotates the comparisons among the replicas.
+    peer_index: int = 0
+    # These nodes have this node as their home. They get their next batch of changes no earlier than ``push_at``.
+    observers: ShardObservers = field(default_factory=ShardObservers)
+    push_at: float = 0.0
+    # The local users need these keys. ``interests`` has their hashes, or None if all changes are needed.
+    needs: tuple[Need, ...] = ()
+    interests: Interests = None
+    has_many_writers: bool = False  # A replica has answered with a projection.
+    # The home was last told to select changes by these interests.
+    announced: Interests = None
+    # The interests have grown, and the changes that were left out before are still missing.
+    is_behind: bool = False
+    # No node writes under these replica ids any more. Each dot is the last write of its id.
+    free_replica_ids: list[Dot] = field(default_factory=list)
+    peers: dict[str, PeerCopy] = field(default_factory=dict)
+    # These peers may have data that is not committed here. The dictionary serves as an ordered set.
+    unmerged: dict[str, None] = field(default_factory=dict)
+    # All writes of these nodes are committed here. Each node maps to the epoch of its digest.
+    synchronised: dict[str, int] = field(default_factory=dict)
+    # These nodes have not answered a digest yet. Each maps to the round in which the digest was sent.
+    asked: dict[str, int] = field(default_factory=dict)
+    download: Download | None = None
+    page_timeout_s: float = PAGE_TIMEOUT_S
+    # Missing data is downloaded at this time, unless a push has brought it by then.
+    download_at: float | None = None
+
+    def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
+        """The replicas to which changes from ``source`` must be sent; "" is this node.
+
+        An observer sends its own changes to its home, which forwards them, or to all replicas if they must acknowledge
+        them.
+        """
+        if not self.is_replica and not needs_acks:
+            return [] if source else [self.home]
+        is_from_replica = source != "" and source not in self.observers
+        return [] if is_from_replica else list(self.replicas)
+
+    def lacks(self, node: str) -> bool:
+        """Whether that node has data that is missing here."""
+        peer = self.peers.get(node)
+        if peer is None:
+            return False
+        return peer.may_differ or self.catches_up_with(node) or not self.shard.context.includes(peer.context)
+
+    def find_source(self, except_for: str = "") -> str | None:
+        """A node to download missing data from."""
+        nodes = (*self.unmerged, *self.replicas) if self.is_behind else self.unmerged
+        return next((node for node in nodes if node != except_for and self.lacks(node)), None)
+
+    def catches_up_with(self, node: str) -> bool:
+        """Whether this copy is behind, and that node can list what it has missed."""
+        return self.is_behind and (node in self.replicas if self.is_replica else node == self.home)
+
+    def interests_to_announce(self, few_writers: int) -> Interests:
+        """The users' interests, or everything if that is cheap: a whole copy serves any further key without waiting."""
+        is_cheap = not self.has_many_writers and len(self.shard.context.vector) <= few_writers
+        if self.interests is None or (self.interests and is_cheap):
+            return None
+        return self.interests | {interest_in_removals(self.shard.replica_id)}
+
+    def scope(self, *more_writers: str) -> ShardScope | None:
+        """The part of the shard that this copy needs, or None for all of it.
+
+        A new copy does not know yet how many writers there are, so it names its scope even if it asks for all changes.
+        """
+        is_whole = self.announced is None and (self.synchronised or self.has_many_writers)
+        if self.is_replica or self.interests is None or is_whole:
+            return None
+        own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
+        # The tag is never 0, which is reserved for prompting a comparison.
+        tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
+        return ShardScope(
+            tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs
+        )
+
+    def digest(self, scope: ShardScope | None = None) -> ShardDigest:
+        """Describe this copy, or its projection for another node's scope."""
+        context = self.shard.committed_context
+        if scope is None:
+            return ShardDigest(self.number, context, self.shard.hashes.total(), self.scope())
+        writers = scope.writers_in(self.shard)
+        return ShardDigest(self.number, context.of_writers(writers), self.shard.hashes.total(writers), None, scope.tag)
+
+    def skips_comparison(self, round_number: int) -> bool:
+        """Whether a copy that gets only some changes stays out of this round of comparisons.
+
+        Its comparison fetches the changes of all writers. Rounds are skipped in proportion to their number, so that an
+        observer's cost does not grow with the mesh. A projection only has to close the gaps in its context.
+        """
+        if self.announced is None or self.is_behind or self.home not in self.synchronised:
+            return False
+        context = self.shard.context
+        has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_SPANS
+        min_rounds = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
+        interval_rounds = max(min_rounds, 1 + len(context.vector) // WRITERS_PER_ROUND)
+        return round_number % interval_rounds != 0
+
+    def forget_digest(self, node: str) -> None:
+        self.peers.pop(node, None)
+        self.unmerged.pop(node, None)
+        self.synchronised.pop(node, None)
+
+    def compares_on_connect(self, node: str) -> bool:
+        """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
+
+        An observer that has merged a copy hears of everything else from its home. If it greeted each new replica, every
+        move would cost three connections and three downloads per observer. A node that only adds to counters reads
+        nothing, so it needs no second source either.
+        """
+        awaits_copy = not self.synchronised and self.interests != frozenset()
+        return node in self.replicas and (self.is_replica or awaits_copy)
+
+    def is_known_by(self, node: str) -> bool:
+        """Whether that node has reported that it has all data committed here."""
+        peer = self.peers.get(node)
+        return peer is not None and not peer.may_differ and peer.context.includes(self.shard.committed_context)
+
+    def was_equal(self, node: str, epoch: int) -> bool:
+        """Whether that node's last digest matches this copy. If its copy has changed since, it sends the next one."""
+        peer = self.peers.get(node)
+        return peer is not None and peer == PeerCopy(self.shard.committed_context, epoch, may_differ=False)
+
+    def next_peers(self, now: float, connected: Mapping[str, None]) -> list[str]:
+        """The nodes to compare this copy with now: for a replica the next of the others, for an observer its home.
+
+        A copy that is about to be dropped is compared with all replicas of the shard: they must have everything.
+        """
+        if not self.is_replica and self.is_used(now):
+            return [self.home] if self.home else []
+        candidates = self.replicas if self.is_replica else self.placed_on
+        connected_replicas = [node for node in candidates if node in connected]
+        if connected_replicas and self.is_replica:
+            return [connected_replicas[self.peer_index % len(connected_replicas)]]
+        return connected_replicas
+
+    def is_needed(self, now: float, epoch: int) -> bool:
+        """Whether to keep the copy: for the placement, for users, or because a replica may lack some of its data.
+
+        A replica's report counts only if it was made in this epoch: a node that has become a replica since may have
+        dropped its copy in between. In epoch 0 there is no agreement on the replicas, and nothing is dropped.
+        """
+        if self.is_replica or self.is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
+            return True
+        return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
+
+    def is_used(self, now: float) -> bool:
+        return self.uses > 0 or now < self.used_until
+
+    def is_safe_with(self, node: str, epoch: int) -> bool:
+        """Whether that node has reported, in this epoch, that it has all data committed here."""
+        return self.is_known_by(node) and self.peers[node].epoch == epoch
+
+    def replicas_lacking_data(self, is_up: Callable[[str], bool]) -> list[str]:
+        """The replicas that may still lack data. This node waits for them before it leaves.
+
+        A replica waits for all other replicas, since another one may be about to leave too. For an observer, one
+        replica with all its data is enough, except that it also waits for each one that may still have an item that was
+        removed here.
+        """
+        connected_replicas = [node for node in self.replicas if is_up(node)]
+        lacking = [node for node in connected_replicas if not self.is_known_by(node)]
+        if not self.shard.committed_context:
+            return []
+        if not self.is_replica and len(lacking) < len(connected_replicas):
+            return [node for node in lacking if node in self.peers and self.peers[node].may_differ]
+        return lacking
+
+    def take_free_replica_id(self) -> Dot | None:
+        """Remove and return one of ``free_replica_ids`` whose writes are all here, to give it away or use it.
+
+        A node that writes under a replica id must have all writes of that id: others rely on that
+        (``state/protocol/crdt.py``).
+        """
+        last = next(filter(self.shard.committed_context.ends_with, self.free_replica_ids), None)
+        if last is not None:
+            self.free_replica_ids.remove(last)
+        return last
+
+    def adopt_replica_id(self) -> None:
+        """Continue under a replica id that was left to this copy, if this node has written nothing yet."""
+        if self.is_ephemeral and not self.shard.last_counter:
+            last = self.take_free_replica_id()
+            if last is not None:
+                self.shard.continue_as(last)
+
+
+def state_of_key(shard: Shard, key: str, dots: Iterable[Dot]) -> KeyDelta:
+    """All committed items of a key, and the removal of those ``dots`` that have no item."""
+    items = shard.committed_items(key)
+    return KeyDelta(key, tuple([items[dot] for dot in sorted(items)]), tuple(dot for dot in dots if dot not in items))
