@@ -18,7 +18,7 @@ from functools import partial
 from math import inf
 from random import Random
 from threading import get_ident
-from typing import Any, Final, Self, Unpack
+from typing import Any, Final, NamedTuple, Self, Unpack
 
 from msgspec.structs import replace
 
@@ -110,6 +110,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.messages")
 
 
+# Enum members are looked up once, because the hot paths use them.
 _NORMAL: Final = MessagePriority.NORMAL
 _DEFAULT_SETTINGS: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
@@ -128,7 +129,10 @@ MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 NEWCOMER_S: Final = 5.0
 # Messages from zmesh itself have this sender id.
 SYSTEM_AGENT: Final = 0
-Sending = Coroutine[Any, Any, Receipt]  # a send that has not started yet
+# The coroutine of a send, which does nothing until it is awaited.
+Sending = Coroutine[Any, Any, Receipt]
+
+SendMethod = Callable[["Agent", int | Capability, bytes, SendOptions], Sending]
 
 
 @exported_from("zmesh")
@@ -166,10 +170,11 @@ class Agent:
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
-        self._routes = MessageRoutes(messenger.max_message_bytes)
-        self._inline_bytes = self._routes.max_bytes
-        self._by_agent = self._routes.by_agent
-        self._by_capability = self._routes.by_capability
+        self.route_cache = MessageRoutes(messenger.max_message_bytes)
+        """Internal. The routes that the fast paths use. The agent's manager adds them."""
+        self._inline_bytes = self.route_cache.max_bytes
+        self._by_agent = self.route_cache.by_agent
+        self._by_capability = self.route_cache.by_capability
         self._options = _DEFAULT_OPTIONS  # The last options are kept, so that they need not be validated again.
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
@@ -220,9 +225,10 @@ class Agent:
             UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
         # ``is_due`` is true if the message must be sent immediately, instead of being batched with later messages.
+        # Within a burst, the first comparison fails, so the pacer is not called.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         is_traced = self._tracing.is_on and self._tracing.applies()
-        found = None
+        capability_routes = None
         if not (sealed or durable or is_traced):
             try:
                 route = self._by_agent.get(to)
@@ -247,14 +253,19 @@ class Agent:
                     # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
                     # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
                     outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
-                    (route.payloads or outbox.open_record_group(route)).append(payload)
+                    payloads = route.payloads or outbox.open_record_group(route)
+                    payloads.append(payload)
                     number = outbox.next_record
                     outbox.next_record = number + 1
-                    return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
+                    if is_due:
+                        return await self._pacer.flush(Receipt(outbox, number))
+                    return Receipt(outbox, number)
                 may_bundle = size <= self._max_bytes and to not in outbox.full_mailboxes
                 if may_bundle and (number := outbox.add_to_bundle(route, payload)):
-                    return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
-            found = self._by_capability.get(to)
+                    if is_due:
+                        return await self._pacer.flush(Receipt(outbox, number))
+                    return Receipt(outbox, number)
+            capability_routes = self._by_capability.get(to)
         options = self._options
         if not (
             priority is options.priority
@@ -265,19 +276,23 @@ class Agent:
             and durable is options.is_durable
         ):
             options = self._options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
-        if found is not None:
-            receipt = found.send(payload, options, None)
+        # Try the other caches. ``receipt`` is None if the message needs the slow path.
+        if capability_routes is not None:
+            receipt = capability_routes.send(payload, options, None)
         elif is_traced:
             receipt = None
         elif durable:
-            journal = None if self._mailbox.closed else self._durable.outbox
-            storing = None if journal is None else journal.append(self.agent_id, to, payload, options)
-            receipt = None if storing is None else await storing
+            receipt = None
+            if not self._mailbox.closed and (durable_outbox := self._durable.outbox) is not None:
+                storing = durable_outbox.append(self.agent_id, to, payload, options)
+                if storing is not None:
+                    receipt = await storing
         elif sealed:
-            receipt = self._routes.send_sealed(to, payload, options)
+            receipt = self.route_cache.send_sealed(to, payload, options)
         else:
-            receipt = self._routes.try_send(self.agent_id, to, payload, options)
-        receipt = receipt or await self._manager.send(self, to, payload, options)
+            receipt = self.route_cache.try_send(self.agent_id, to, payload, options)
+        if receipt is None:
+            receipt = await self._manager.send(self, to, payload, options)
         return await self._pacer.flush(receipt) if is_due else receipt
 
     async def request(
@@ -315,6 +330,7 @@ class Agent:
             check_progress(on_progress)
             settings = settings_of(_REQUEST, priority, options)
         if timeout_s is None:
+            # A request with an idle timeout may take any time, as long as it makes progress.
             timeout_s = self._timeout_s if settings.idle_s == inf else inf
         elif type(timeout_s) not in _TIMEOUT_TYPES or not 0.0 < timeout_s < inf:
             check_seconds(timeout_s=timeout_s)
@@ -322,11 +338,11 @@ class Agent:
             timeout_s = requester.requests.within_deadline(timeout_s)
         if type(payload) is not bytes or len(payload) > self._max_bytes:
             payload = checked_payload(payload, self._max_bytes)
-        is_followed = on_progress is not None or settings.idle_s < inf
+        wants_progress = on_progress is not None or settings.idle_s < inf
         # This hot path inlines ``Requester.ask``, because an extra coroutine would add about 5% to a request's cost.
         if (
             type(to) is int
-            and not is_followed
+            and not wants_progress
             and (request := requester.open_at_once(to, payload, settings, timeout_s))
         ):
             try:
@@ -486,7 +502,9 @@ class Agent:
         if self._mailbox.closed:
             self._manager.check_open(self)
         is_traced = self._tracing.is_on and self._tracing.applies()
-        receipt = None if is_traced else self._groups.publish_at_once(self.agent_id, None, payload, encoding)
+        receipt = None
+        if not is_traced:
+            receipt = self._groups.publish_at_once(self.agent_id, None, payload, encoding)
         if receipt is None:
             options = _DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
             receipt = await self._manager.publish(self.agent_id, None, payload, options, "")
@@ -578,10 +596,12 @@ class Agent:
     ) -> None:
         """Change the agent's registry entry, and announce it. On ``ConfigurationError``, nothing is changed."""
         names = self._capabilities if capabilities is None else checked_capabilities(capabilities)
-        metadata = self._metadata if metadata is None else metadata
-        weight = self._weight if weight is None else weight
+        if metadata is None:
+            metadata = self._metadata
+        if weight is None:
+            weight = self._weight
         self._manager.check_open(self)
-        _check_agent(self.agent_id, names, None, metadata, None, weight)
+        _check_agent(self.agent_id, names, handler=None, metadata=metadata, health=None, weight=weight)
         self._capabilities = names
         self._weight = weight
         self._metadata.replace(dict(metadata))
@@ -593,6 +613,7 @@ class Agent:
     async def __anext__(self) -> AgentMessage:
         self._thread.check()
         if self._tracing.is_on:
+            # Asking for the next message ends the handling of the previous one.
             self._tracing.read(None)
         message = await self._mailbox.reader.next_message()
         if message is None:
@@ -610,16 +631,18 @@ class Agent:
     def plain_route(self, to: int) -> Route | None:
         """Internal. Return the cached route for untraced messages to agent ``to``, or None if there is none."""
         route = self._by_agent.get(to)
-        return route if route is not None and route.outbox.closed is None else None
+        if route is None or route.outbox.closed is not None:
+            return None
+        return route
 
     def forget_routes(self) -> None:
         """Internal. Discard all cached routes. The node calls this when the mesh has changed."""
-        self._routes.clear()
+        self.route_cache.clear()
         self._requester.routes.clear()
 
     def forget_route(self, to: int) -> None:
         """Internal. Discard the cached route to agent ``to``, and all others. Earlier releases offered this name."""
-        self._routes.clear()
+        self.route_cache.clear()
 
     def __repr__(self) -> str:
         return f"Agent({self.agent_id}, capabilities={list(self.capabilities)})"
@@ -668,6 +691,13 @@ class Metadata(dict[str, str]):
         self._change(metadata={})
 
 
+class _UnlistedSender(NamedTuple):
+    """An agent whose first message has arrived before the registry lists the agent."""
+
+    node_id: str
+    expires_at: float
+
+
 class AgentManager:
     """Owns the agents of this node, and finds the routes for what they send.
 
@@ -702,7 +732,7 @@ class AgentManager:
         self._registry = registry
         self.durable = durable
         self.local = plane.local
-        loads = LoadReports(runtime, plane.mailboxes, control, self._choosable)
+        loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
         self.slot_requester = SlotRequester(plane, registry, self.router)
         self.slot_server = SlotServer(plane)
@@ -723,21 +753,19 @@ class AgentManager:
         )
         durable.locator = self.recipients
         self._records: dict[int, AgentRecord] = {}
-        # An agent's first message can arrive before the registry lists the agent. This maps each such agent to its node
-        # and an expiry time.
-        self._newcomers: dict[int, tuple[str, float]] = {}
-        self._announcing: asyncio.TimerHandle | None = None
+        self._unlisted_senders: dict[int, _UnlistedSender] = {}
+        self._announce_timer: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry: asyncio.TimerHandle | None = None
         self.routing: dict[Agent, None] = {}  # These agents have cached routes.
-        # This is the route cache of ``send_message``, which sends without an ``Agent`` object.
-        self._labelled = MessageRoutes(runtime.max_message_bytes)
+        # ``send_message`` sends without an ``Agent`` object, so it has a route cache of its own.
+        self._message_routes = MessageRoutes(runtime.max_message_bytes)
         # The generator is seeded, so that simulations are reproducible.
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
-        self._left = False
+        self._has_left = False
         runtime.access.on_sender.append(self._remember_sender)
 
     # -- agents --------------------------------------------------------------------------------------------------------
@@ -825,7 +853,7 @@ class AgentManager:
             UnknownAgent: The agent is closed.
         """
         self.thread.check()
-        if self._left:
+        if self._has_left:
             raise NotJoined(
                 f"{agent!r} belongs to a network that has left the mesh: join again, then register the agent again"
             )
@@ -839,7 +867,7 @@ class AgentManager:
         meanwhile.
         """
         check_destination(to)
-        if self._peers.is_synced or to in self._newcomers:
+        if self._peers.is_synced or to in self._unlisted_senders:
             return 0.0
         began = self._runtime.clock()
         await self._peers.wait_for_agent(to, timeout_s)
@@ -850,7 +878,9 @@ class AgentManager:
         """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
         ttl_ms = options.ttl_ms
         waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
-        return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000))) if ttl_ms and waited_s else options
+        if ttl_ms and waited_s:
+            return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
+        return options
 
     def requester_of(self, agent: Agent) -> Requester:
         """Create the ``Requester`` that sends the requests of a new agent."""
@@ -874,7 +904,7 @@ class AgentManager:
             outbox_to,
         )
 
-    def _choosable(self) -> list[int]:
+    def _agents_with_capabilities(self) -> list[int]:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
@@ -919,12 +949,12 @@ class AgentManager:
             )
         self._registry.table.change_own_agent(agent_id, self._records.get(agent_id))
         self.forget_routes()
-        if self._announcing is None:
+        if self._announce_timer is None:
             wait_s = self._announced_at + ANNOUNCE_AGENT_S * len(self._records) - self._runtime.clock()
-            self._announcing = asyncio.get_running_loop().call_later(max(0.0, wait_s), self._announce_all)
+            self._announce_timer = asyncio.get_running_loop().call_later(max(0.0, wait_s), self._announce_all)
 
     def _announce_all(self) -> None:
-        self._announcing = None
+        self._announce_timer = None
         self._announced_at = self._runtime.clock()
         self._agents_changed(self.records())
         self.denials.reconcile()
@@ -935,10 +965,12 @@ class AgentManager:
         for agent in self.routing:
             agent.forget_routes()
         self.routing.clear()
-        self._labelled.clear()
-        if self._newcomers:
+        self._message_routes.clear()
+        if self._unlisted_senders:
             home_of = self._registry.home_of
-            self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if home_of(sender) is None}
+            self._unlisted_senders = {
+                sender: entry for sender, entry in self._unlisted_senders.items() if home_of(sender) is None
+            }
         self.router.mesh_changed()
         self.queues.sender.models.clear()
         self.recipients.forget_plans()
@@ -972,16 +1004,19 @@ class AgentManager:
 
     def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]:
         """Send a message that has no cached route, is large or traced, or must wait."""
-        send = (
-            self._send_sealed if options.is_sealed else self._send_durable if options.is_durable else self._send_plain
-        )
+        if options.is_sealed:
+            send = self._send_sealed
+        elif options.is_durable:
+            send = self._send_durable
+        else:
+            send = self._send_plain
         tracing = self.tracing
         if tracing.has_spans or (tracing.is_on and tracing.applies()):
             return self._send_traced(send, agent, to, payload, options)
         return send(agent, to, payload, options)
 
     async def _send_traced(
-        self, send: Callable[..., Sending], agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
+        self, send: SendMethod, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
     ) -> Receipt:
         """Send a message that needs its own tracing span, or is part of an existing trace."""
         tracing = self.tracing
@@ -990,7 +1025,7 @@ class AgentManager:
         if (
             not (options.is_sealed or options.is_durable)
             and (span is None or not span.is_recording())
-            and (receipt := agent._routes.try_send(agent.agent_id, to, payload, options, tracing.headers(span)))
+            and (receipt := agent.route_cache.try_send(agent.agent_id, to, payload, options, tracing.headers(span)))
         ):
             return receipt
         return await tracing.send_in(span, send(agent, to, payload, options))
@@ -1008,7 +1043,7 @@ class AgentManager:
             if route is None or route.options != options or route.trace is not trace:
                 outbox = self._outbox_to(to) if route is None else route.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
-            agent._routes.remember(route)
+            agent.route_cache.remember(route)
             self.routing[agent] = None
             try:
                 return Receipt(route.outbox, await self._append(route, data))
@@ -1025,9 +1060,11 @@ class AgentManager:
         from_agent = agent.agent_id
         ttl_ms = options.ttl_ms
         self.check_open(agent)
-        waits_alone = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
+        # Small, ordinary messages wait until any of the agents has room. The others wait in the chosen agent's outbox,
+        # which applies their TTL and priority, and splits them into chunks.
+        waits_for_chosen_agent = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
         checked_capability(to.name)
-        agent._routes.remember_capability(router, from_agent, to)
+        agent.route_cache.remember_capability(router, from_agent, to)
         self.routing[agent] = None
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
@@ -1046,11 +1083,12 @@ class AgentManager:
                     number = await self._append(route, payload)
                 elif own is not None and not ttl_ms:
                     number = await self._cyclic.send_to_sibling(self._mailboxes[own.agent_id], to, route, payload)
-                elif waits_alone or not await self.requests.unless_dead(
+                elif waits_for_chosen_agent or not await self.requests.unless_dead(
                     outbox, router.wait_for_room(to, from_agent, len(payload))
                 ):
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
                 else:
+                    # One of the agents has room now, so choose again.
                     continue
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
@@ -1081,7 +1119,9 @@ class AgentManager:
                 return await self._append_when_possible(route, payload, label, expires_at)
         except TimeoutError:
             text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
-            message_id = label[0] if label is not None else ""
+            message_id = ""
+            if label is not None:
+                message_id, _ = label
             self._runtime.losses.record(
                 LossCause.EXPIRED,
                 "",
@@ -1097,7 +1137,9 @@ class AgentManager:
     async def _append_when_possible(
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
     ) -> int:
+        """Wait for the receiver's mailbox, then for credit, and append the message. Returns its record number."""
         outbox = route.outbox
+        # A handler that sends to its own agent would wait for itself, so ``CyclicSender`` takes its message.
         if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
             sender = self._mailboxes.of_current_handler()
             if sender is not None and sender.agent_id == route.to_agent:
@@ -1160,7 +1202,7 @@ class AgentManager:
         if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
         if key is not None:
-            agent._routes.sealed[to_agent] = route, key
+            agent.route_cache.sealed[to_agent] = route, key
             self.routing[agent] = None
         return Receipt(route.outbox, await self._append(route, data))
 
@@ -1171,7 +1213,7 @@ class AgentManager:
         """
         if not self._registry.table.nodes[node_id].record.supports_session_keys:
             return None
-        _, last = agent._routes.sealed.get(to_agent, (None, None))
+        _, last = agent.route_cache.sealed.get(to_agent, (None, None))
         if last is not None and last.reader == node_id and last.is_valid():
             return last
         if self._key_expiry is None:
@@ -1181,7 +1223,7 @@ class AgentManager:
     def _discard_session_keys(self) -> None:
         self._key_expiry = None
         for agent in self.routing:
-            agent._routes.sealed.clear()
+            agent.route_cache.sealed.clear()
 
     async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send a message that survives restarts. This node stores the message until the receiver has stored it.
@@ -1212,7 +1254,7 @@ class AgentManager:
 
         This hot path inlines ``Outbox.append_labelled``, and accepts only values that pass cheap checks.
         """
-        route = self._labelled.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
+        route = self._message_routes.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
         if route is None or route.payloads is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
             return None
         outbox = route.outbox
@@ -1226,7 +1268,7 @@ class AgentManager:
             and message.message_type is route.message_type
             and message.encoding is route.encoding
             and type(payload) is bytes
-            and len(payload) <= self._labelled.max_bytes
+            and len(payload) <= self._message_routes.max_bytes
             and type(message_id) is str
             and message_id.isascii()
             and 0 < len(message_id) <= MESSAGE_ID_BYTES
@@ -1261,7 +1303,7 @@ class AgentManager:
         if to is None:
             data = checked_payload(message.payload, self.max_message_bytes)
             receipt = await self.groups.broadcast_message(from_agent, data, options, label)
-        elif sent := self._labelled.try_send(from_agent, to, message.payload, options, trace, label):
+        elif sent := self._message_routes.try_send(from_agent, to, message.payload, options, trace, label):
             receipt = sent
         else:
             data = checked_payload(message.payload, self.max_message_bytes)
@@ -1269,7 +1311,7 @@ class AgentManager:
                 check_destination(to)
                 await self._peers.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
             route = message_route(self._outbox_to(to), from_agent, to, options, trace)
-            self._labelled.remember(route)
+            self._message_routes.remember(route)
             receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
         return await self.pacer.flush(receipt) if is_due else receipt
 
@@ -1313,13 +1355,17 @@ class AgentManager:
         """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
-        self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
-        if len(self._newcomers) > MAX_AGENTS:
-            del self._newcomers[next(iter(self._newcomers))]
+        expires_at = self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
+        self._unlisted_senders[agent_id] = _UnlistedSender(node_id, expires_at)
+        if len(self._unlisted_senders) > MAX_AGENTS:
+            oldest = next(iter(self._unlisted_senders))
+            del self._unlisted_senders[oldest]
 
     def forget_senders(self, node_id: str) -> None:
         """Discard the entries that ``_remember_sender`` made for a node, because the node has left."""
-        self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if entry[0] != node_id}
+        self._unlisted_senders = {
+            sender: entry for sender, entry in self._unlisted_senders.items() if entry.node_id != node_id
+        }
 
     def _check_alive(self, node_id: str) -> None:
         """Raise ``PeerLost`` if the registry considers the node dead.
@@ -1327,31 +1373,32 @@ class AgentManager:
         The check is skipped if an agent that the registry does not list yet has sent a message from that node. Such a
         message shows that the registry is out of date.
         """
-        if all(node_id != home for home, _ in self._newcomers.values()):
+        if all(sender.node_id != node_id for sender in self._unlisted_senders.values()):
             self._registry.check_alive(node_id)
 
     def _home_of(self, agent_id: int) -> str | None:
         """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
         node_id = self._registry.home_of(agent_id)
-        if node_id is None and agent_id in self._newcomers:
-            node_id, until = self._newcomers[agent_id]
+        if node_id is None and agent_id in self._unlisted_senders:
+            node_id, until = self._unlisted_senders[agent_id]
             if until < self._runtime.clock():
-                del self._newcomers[agent_id]
+                del self._unlisted_senders[agent_id]
                 return None
         return node_id
 
     def _is_current(self, outbox: Outbox) -> bool:
+        """Whether the outbox is still in use. A link is replaced when its session ends."""
         return outbox is self.local or outbox in self._links.all()
 
     # -- shutdown ------------------------------------------------------------------------------------------------------
 
     def close(self, error: NetworkError) -> None:
         """Close all agents, because the node leaves."""
-        self._left = True
+        self._has_left = True
         if self._key_expiry is not None:
             self._key_expiry.cancel()
-        if self._announcing is not None:
-            self._announcing.cancel()
+        if self._announce_timer is not None:
+            self._announce_timer.cancel()
         self.forget_routes()
         for mailbox in self._mailboxes.values():
             mailbox.close()

@@ -66,7 +66,8 @@ from zmesh.messaging.protocol.session import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
 
-RELEASED_IDLE_S: Final = 0.05  # lets a released connection send its last acknowledgement
+# A released connection stays open for this long, so that it can send its last acknowledgement.
+RELEASED_IDLE_S: Final = 0.05
 LEAVE_LINGER_MS: Final = 500
 HIGH: Final = int(MessagePriority.HIGH)
 # No record has this number. To get an acknowledgement from the peer, a link sends the no-op ``AskOutcome(NO_RECORD)``.
@@ -74,7 +75,8 @@ NO_RECORD: Final = 0
 # A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
 # frame would contain enough messages to block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
-# An id and a timestamp make an empty record four times as large, so such a frame has about as many as a plain one.
+# An id and a timestamp make an empty record four times as large. A frame of this size therefore has about as many such
+# records as a normal frame has plain ones.
 LABELLED_FRAME_BYTES: Final = 4 * FRAME_BYTES
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
 # buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
@@ -215,7 +217,7 @@ class Link(FrameOutbox):
         self._unnumbered_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
-        # The next record numbers of both directions when ``release`` was called.
+        # The numbers of the next outgoing and the next incoming record, when ``release`` was last called.
         self._released_at = (0, 0)
         self.query_records = 0  # ``NodeRpc`` counts the requests that it sends here, and their replies.
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
@@ -249,7 +251,7 @@ class Link(FrameOutbox):
         if self.closed is not None:
             return
         if self.controls and len(self.controls) > MAX_FRAME_CONTROLS:
-            self._send_bare(0)
+            self._send_bare()
         if not self.record_groups or self.repairs:
             self._flush_bare()
         if self.record_groups:
@@ -292,15 +294,17 @@ class Link(FrameOutbox):
         return self.next_record - 1
 
     def _flush_bare(self) -> None:
+        """Send what needs no records: repairs, a request for an acknowledgement, and control messages."""
         if self.repairs:
             self._send_repairs()
         if self._ack_wanted:
             self._ack_wanted = False
             self._send_probe()
         elif self.controls:
-            self._send_bare(0)
+            self._send_bare()
 
     def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
+        """Send an encoded frame of ``count`` records and ``size`` bytes, and keep it until it is acknowledged."""
         if self.is_resting:
             self._table.wake(self.node_id)
         elif not self._timers.woken & TimerGroup.MESSAGES:
@@ -324,7 +328,7 @@ class Link(FrameOutbox):
         statistics.messages_sent += count
         statistics.frames_sent += 1
         statistics.bytes_sent += size
-        # This is ``update_budget``, inlined for speed.
+        # This hot path inlines ``update_budget``.
         if self._is_budget_open:
             room = sending.limit - sending.sent_bytes
             path_room = self._congestion.window_bytes - sending.in_flight_bytes
@@ -337,6 +341,7 @@ class Link(FrameOutbox):
     # -- room for senders ----------------------------------------------------------------------------------------------
 
     def update_budget(self) -> None:
+        """Recalculate how many bytes senders may append before they must flush or wait."""
         if self.closed is None:
             pending = self.pending_bytes
             room = min(self.sending.room_bytes, self.sending.path_room_bytes, self.frame_bytes)
@@ -409,6 +414,10 @@ class Link(FrameOutbox):
         repairs: list[bytes] | None = None,
         bundle: list[int] | None = None,
     ) -> bytes:
+        """Encode a frame whose records begin at number ``first``.
+
+        The frame takes the pending acknowledgement and control messages with it, so the caller must send it.
+        """
         inbound = self.inbound
         ack, limit, rewind = inbound.state.take_ack()
         if rewind:
@@ -421,9 +430,19 @@ class Link(FrameOutbox):
             controls = self.controls[:MAX_FRAME_CONTROLS]
             self.controls = self.controls[MAX_FRAME_CONTROLS:]
         now = self._wall_ns() // 1_000_000
-        remote = 0 if inbound.is_over else inbound.number
+        receiver_session = 0 if inbound.is_over else inbound.number
         frame = Frame(
-            WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, record_groups, controls, repairs
+            WIRE_VERSION,
+            self.session,
+            receiver_session,
+            first,
+            ack,
+            limit,
+            now,
+            flags,
+            record_groups,
+            controls,
+            repairs,
         )
         if bundle is not None:
             frame = with_bundle(frame, bundle)
@@ -438,7 +457,8 @@ class Link(FrameOutbox):
             age_ms = int((now - frame.committed_at) * 1000)
             # The receiver subtracts the frame's age from the TTL of its messages.
             if age_ms > 0:
-                parts = (aged(parts[0], age_ms), *parts[1:])
+                encoded_frame, *attachments = parts
+                parts = (aged(encoded_frame, age_ms), *attachments)
             if not self.connection.send(parts):
                 return
             if self.connection.has_been_connected:
@@ -449,7 +469,8 @@ class Link(FrameOutbox):
 
     # -- sending bare frames, which have no records --------------------------------------------------------------------
 
-    def _send_bare(self, flags: int, first: int = 0) -> None:
+    def _send_bare(self, flags: int = 0, first: int = 0) -> None:
+        """Send the acknowledgement and the credit limit, and all control messages in as many frames as they need."""
         # Mark the connection as used even for an acknowledgement. Otherwise, a node that only receives would close the
         # connection as idle.
         self.connection.last_used = self._clock()
@@ -513,7 +534,17 @@ class Link(FrameOutbox):
 
         This is needed if the session began before this node restarted, or if the peer has sent an oversized message.
         """
-        header = Frame(WIRE_VERSION, self.session, session, 0, 1, 0, self._runtime.wall_ms(), FLAG_RESET, [])
+        header = Frame(
+            WIRE_VERSION,
+            self.session,
+            receiver_session=session,
+            first=0,
+            ack=1,
+            limit=0,
+            timestamp=self._runtime.wall_ms(),
+            flags=FLAG_RESET,
+            record_groups=[],
+        )
         self.connection.send((encode(header),))
 
     def add_topic_control(self, control: TopicControl) -> None:
@@ -535,29 +566,30 @@ class Link(FrameOutbox):
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
-        concerns_us = frame.receiver_session == self.session
+        # The frame's acknowledgement and credit limit count only if they refer to this link's outgoing session.
+        is_for_session = frame.receiver_session == self.session
         record_groups = frame.record_groups
-        is_plain = (
+        has_only_records = (
             record_groups
             and not frame.flags
             and frame.controls is None
             and frame.repairs is None
             and frame.bundle is None
         )
-        if not is_plain:
-            if concerns_us and frame.flags & FLAG_REWIND:
-                self._receive_ack(now, frame.ack, frame.limit, True, frame.timestamp)
+        if not has_only_records:
+            if is_for_session and frame.flags & FLAG_REWIND:
+                self._receive_ack(now, frame.ack, frame.limit, frame.timestamp, rewind=True)
                 if self.closed is not None:
                     # ``_receive_ack`` has replaced this link. The peer will resend these records to the new link.
                     return True
         elif (
             record_groups[0].kind is REPLY
-            and concerns_us
+            and is_for_session
             and frame.ack == self.sending.next_record
             and len(record_groups) == 1
         ):
-            # This is the fast path for replies. Wake the tasks that await the replies, and let those tasks run before
-            # the link's bookkeeping. If a task sends another request, that request also acknowledges this frame.
+            # Replies take a fast path. Wake the tasks that await the replies, and let those tasks run before the link's
+            # bookkeeping. If a task sends another request, that request also acknowledges this frame.
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
             return True
@@ -565,7 +597,7 @@ class Link(FrameOutbox):
         self._flush_scheduled = True
         coalesced_below = self.next_record if self.pace.is_coalescing else 0
         try:
-            if is_plain:
+            if has_only_records:
                 self.inbound.receive_records(now, frame, size, attachment, self)
             else:
                 self._receive_contents(now, frame, size, attachment)
@@ -573,17 +605,18 @@ class Link(FrameOutbox):
             is_settled = self.settle(now, coalesced_below)
         # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
         if not is_settled and frame.first + 1 == self.inbound.state.expected:
+            # The frame had a single record, which has no answer yet. That answer will be flushed at once.
             self._lone_request = frame.first
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
-        if concerns_us and has_changed and self.closed is None:
-            self._receive_ack(now, frame.ack, frame.limit, False, frame.timestamp)
+        if is_for_session and has_changed and self.closed is None:
+            self._receive_ack(now, frame.ack, frame.limit, frame.timestamp)
         return is_settled
 
     def _settle_answers(self, ack: int, limit: int, peer_ms: int) -> None:
         """Process the acknowledgement and the credit limit that arrived in a frame of replies."""
         if self.closed is None:
             now = self._clock()
-            self._receive_ack(now, ack, limit, False, peer_ms)
+            self._receive_ack(now, ack, limit, peer_ms)
             # Acknowledge the replies, unless a new request has already carried that acknowledgement to the peer.
             is_due = self.inbound.state.ack_at is not None
             if is_due and not self.settle(now):
@@ -592,6 +625,7 @@ class Link(FrameOutbox):
     def _receive_contents(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
+        """Process a frame that has flags, a bundle, control messages or repairs, or that has no records."""
         flags = frame.flags
         # A frame without records announces which optional formats the peer accepts. Use those formats only once the
         # peer knows this link's session. Until then, the peer could restart as an older version, accept the session,
@@ -611,12 +645,13 @@ class Link(FrameOutbox):
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
                 # Handlers are keeping too many bundles (buffers with several payloads) in memory. Send an empty frame,
                 # whose header tells the peer to stop bundling.
-                self._send_bare(0)
+                self._send_bare()
         if frame.controls is not None or frame.repairs is not None:
             self.controls_sent_at_ms = frame.timestamp
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
-    def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
+    def _receive_ack(self, now: float, ack: int, limit: int, peer_ms: int, rewind: bool = False) -> None:
+        """Free the records below ``ack``, and apply the credit ``limit``. With ``rewind``, resend the other records."""
         sending = self.sending
         # Congestion control measures the delay of some frames, and only their acknowledgements can resize the window.
         # Check for such frames now, before ``sending.receive`` removes them.
@@ -632,7 +667,7 @@ class Link(FrameOutbox):
         if measured or self.waiters.length:
             self._update_room()
         elif self._is_budget_open:
-            # This is ``update_budget``, inlined for speed.
+            # This hot path inlines ``update_budget``.
             room = sending.limit - sending.sent_bytes
             path_room = self._congestion.window_bytes - sending.in_flight_bytes
             if path_room < room:
@@ -689,7 +724,7 @@ class Link(FrameOutbox):
         if now < ack_at:
             return False
         self._runtime.statistics.acks_sent += 1
-        self._send_bare(0)
+        self._send_bare()
         return True
 
     def handle_timeout(self, now: float) -> float:
@@ -698,11 +733,14 @@ class Link(FrameOutbox):
             self._send_probe()
         if self._congestion.handle_timeout(now):
             self._update_room()
-        idle_s = RELEASED_IDLE_S if self.is_released and self.transport.is_connected else self._table.idle_link_s
+        idle_s = self._table.idle_link_s
+        if self.is_released and self.transport.is_connected:
+            idle_s = RELEASED_IDLE_S
         if self.transport.is_open and self.is_idle() and now - self.connection.last_used > idle_s:
             self.connection.close_idle()
-        is_awake = self.transport.is_open or not self.is_idle()
-        idle_at = self.connection.last_used + idle_s if is_awake else None
+        idle_at = None
+        if self.transport.is_open or not self.is_idle():
+            idle_at = self.connection.last_used + idle_s
         return earliest(self.sending.next_deadline(), self._congestion.next_deadline(), idle_at)
 
     def release(self) -> None:
@@ -714,13 +752,16 @@ class Link(FrameOutbox):
 
     def renew_release(self) -> None:
         """Keep a release in force in spite of the records that have arrived since, unless this node has sent one."""
-        if self._released_at[0] == self.next_record:
+        next_record_at_release, _ = self._released_at
+        if next_record_at_release == self.next_record:
             self.release()
 
     @property
     def has_only_queries(self) -> bool:
         """Whether nothing but this node's queries has used the sessions, so that ending them loses no message."""
-        return self.next_record - 1 + self.received_below - 1 == self.query_records
+        sent = self.next_record - 1
+        received = self.received_below - 1
+        return sent + received == self.query_records
 
     @property
     def is_released(self) -> bool:
@@ -817,6 +858,7 @@ class Link(FrameOutbox):
             self.connection.open()
 
     def connected(self) -> None:
+        """Handle a new connection: resend the unacknowledged frames, and acknowledge what the peer has sent."""
         self._timers.wake()
         self._congestion.connected(self._clock(), is_local=self.transport.is_local)
         self._update_room()
@@ -828,7 +870,7 @@ class Link(FrameOutbox):
             self._timers.wake()
         for callback in self._table.on_connected:
             callback(self.node_id)
-        self._send_bare(0)
+        self._send_bare()
         if self.repairs:
             self._send_repairs()
 
@@ -837,7 +879,7 @@ class Link(FrameOutbox):
     def leave(self, error: NetworkError) -> None:
         """End the session from this side, after a last acknowledgement to the peer."""
         if self.closed is None and self.transport.is_connected:
-            self._send_bare(0)
+            self._send_bare()
         self.close(error, LEAVE_LINGER_MS)
 
     def close(self, error: NetworkError, linger_ms: int = 0) -> None:
@@ -877,9 +919,13 @@ def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup
     """
     number = link.sending.acked
     for frame in link.sending.held:
-        for record_group in decode_frame(frame.parts[0]).record_groups:
-            part = record_group.part
-            if part is None or part[1] + len(frame.parts[1]) == part[0]:
+        encoded_frame, *attachments = frame.parts
+        for record_group in decode_frame(encoded_frame).record_groups:
+            is_complete = True
+            if record_group.part is not None:
+                total_bytes, offset = record_group.part
+                is_complete = offset + len(attachments[0]) == total_bytes
+            if is_complete:
                 yield number, record_group
             number += record_count(record_group)
     for unsent in link.record_groups:
@@ -932,16 +978,19 @@ class InboundSession:
         """
         record_groups = frame.record_groups
         record_group = record_groups[0]
-        # For a chunk of a large message, ``part`` is (total size, offset). Check the total size before calling
-        # ``state.receive``, so that an oversized message is never acknowledged.
+        # For a chunk of a large message, check the total size before calling ``state.receive``, so that an oversized
+        # message is never acknowledged.
         part = record_group.part
         if part is not None:
-            self.reassembly.check_total(part[0], record_group.kind)
+            total_bytes, _ = part
+            self.reassembly.check_total(total_bytes, record_group.kind)
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
         ack_delay_s = ACK_DELAY_S
+        # This delay applies instead if a record is still queued or being handled after the delivery.
         held_ack_delay_s = ACK_DELAY_S
         if len(record_groups) == 1:
+            # A chunk is one record, but its payload is the attachment.
             count = len(record_group.payloads) or 1
             if record_group.kind in LONG_ACK_KINDS:
                 ack_delay_s = LONG_ACK_DELAY_S
@@ -990,7 +1039,9 @@ class InboundSession:
             # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
             # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
-            age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
+            age_ms = 0
+            if has_ttl:
+                age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
                 held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
         return held
@@ -1009,7 +1060,7 @@ class InboundSession:
             kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)
             for size, kind in zip(sizes, kinds, strict=False):
                 self.reassembly.check_total(size, kind)
-        left = iter(sizes)
+        remaining_sizes = iter(sizes)
         end = 0
         is_pinned = False
         view = memoryview(attachment)
@@ -1017,7 +1068,7 @@ class InboundSession:
             payloads = record_group.payloads
             wants_views = self._wants_views(record_group, attachment)
             is_pinned = is_pinned or wants_views
-            for index, size in zip(range(len(payloads)), left, strict=False):
+            for index, size in zip(range(len(payloads)), remaining_sizes, strict=False):
                 start = end
                 end += size
                 payload = view[start:end]

@@ -90,6 +90,9 @@ class Mailbox:
     Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. The
     task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
     from the backlog through ``reader``.
+
+    Five loops call the handler: ``_run`` for one-way messages, ``_answer`` for requests, ``_continue`` for the backlog,
+    ``run_interleaved`` for messages that alternate between agents, and ``_start_deferred`` for requests without a task.
     """
 
     def __init__(
@@ -118,14 +121,15 @@ class Mailbox:
         self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
+        # A concurrency of 0 means that the mailbox is paused. ``resume`` then restores the second value.
         self._concurrency = self._paused_concurrency = concurrency
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
         self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
-        # If set, this replaces the handler while messages wait. It gets a message and the following ones, and takes as
-        # many of those as it handles, from the left, in any thread. Only the last one that it has taken may fail.
+        # While messages wait, this optional function replaces the handler. It gets a message and a deque of the next
+        # ones, which it may pop from the left and handle, in any thread. Only its last message may fail.
         self.batch_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
@@ -145,7 +149,7 @@ class Mailbox:
         # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
-        # Local and published messages keep their credit while their handlers are suspended. This is their size.
+        # Local and published messages keep this much credit while their handlers are suspended.
         self.running_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
         self._stalled_since: float | None = None
@@ -155,9 +159,9 @@ class Mailbox:
         # The backlog is about to move to a successor. Returning a part of it to its publishers would change the order.
         self.is_handing_over = False
         self._has_dropped_answer = False
-        self._is_saturated = False
+        self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
         self._is_multiplexed = False
-        self._paused_at: float | None = None
+        self._postponed_at: float | None = None
         self._is_start_scheduled = False
         self._starting_batch: Batch | None = None
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
@@ -214,7 +218,9 @@ class Mailbox:
         """Whether a new message would have to wait."""
         if self.backlog:
             return True
-        return self._is_saturated if self._handler is not None else all(waiter.done() for waiter in self.reader.waiters)
+        if self._handler is not None:
+            return self._is_saturated
+        return all(waiter.done() for waiter in self.reader.waiters)
 
     def _load(self) -> int:
         return self._suspended + self.backlog.load if self._batches.length else self._suspended
@@ -253,7 +259,7 @@ class Mailbox:
                 self.backlog.passed(batch, count)
         return 0 if batch.credit_window is UNMETERED else in_flight
 
-    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
+    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:  # noqa: C901  # This is the hot path.
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
@@ -264,7 +270,9 @@ class Mailbox:
         self._starting_batch = batch
         self.position = batch.position
         self._handlers.last_started = self
-        begin = self._run if batch.reply_to is None else self._answer_job if batch.is_job_work else self._answer
+        begin = self._run
+        if batch.reply_to is not None:
+            begin = self._answer_job if batch.is_job_work else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
         elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
@@ -273,6 +281,7 @@ class Mailbox:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
         while True:
             work = RunningHandler(batch.reply_to)
+            # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
             task = self._starter.step(begin(batch, work), self._context)
             if task is None:
                 if work.has_changed_task:
@@ -369,12 +378,11 @@ class Mailbox:
     def _postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
 
-        Postponed messages wait in the backlog, and could overflow it. So a mailbox never pauses if an overflow would
-        drop messages.
+        Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
         """
         if self.drops:
             return False
-        self._paused_at = self.clock()
+        self._postponed_at = self.clock()
         self._start_soon()
         return True
 
@@ -591,6 +599,7 @@ class Mailbox:
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
     async def _run_prefetching(self, work: RunningHandler) -> None:
+        """Call ``batch_handler`` with the current message, and offer it the plain messages that wait behind it."""
         batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_plain, self._batches)
         prefetch = self._prefetch = Prefetch(work, batches, self._last_prefetched)
         timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
@@ -609,6 +618,7 @@ class Mailbox:
                 self._advance(prefetch.work, self.backlog.first())
 
     def _discard(self, message: ReceivedMessage, result: object) -> None:
+        """Drop what a handler has returned for a one-way message, and report it if it looks like an answer."""
         check_no_answer(message, result)
         if (
             message.message_type is QUERY
@@ -708,7 +718,8 @@ class Mailbox:
                 DEADLINE.reset(token)
 
     def _start_backlog(self) -> None:
-        tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
+        """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
+        tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
         # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
         # busy event loop would starve this mailbox.
         self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
@@ -716,7 +727,7 @@ class Mailbox:
         max_starts = self._max_starts - self._continued
         self._continued = 0
         self._is_start_scheduled = False
-        self._paused_at = None
+        self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
             self._postpone()
         while (
@@ -929,7 +940,7 @@ class Mailbox:
         self._is_saturated = True
 
     def resume(self, first: list[ReceivedMessage]) -> None:
-        """End a pause, if there is one. The messages ``first`` are handled before those in the backlog."""
+        """End a pause, if there is one. The messages in ``first`` are handled before those in the backlog."""
         self.end_prefetch()
         self._concurrency = self._concurrency or self._paused_concurrency
         self._is_saturated = self._suspended >= self._concurrency
@@ -1040,7 +1051,9 @@ class RunningHandlers:
         """Describe where a message is queued or being handled. Returns "" if the message is not on this node."""
         if (work := self.find(origin, number)) is not None:
             agent_id = work.message.to_agent
-            return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
+            if agent_id not in self._mailboxes:
+                return f"being handled by agent {agent_id}, which is closed"
+            return f"being handled by agent {agent_id}"
         if self.last_started is not None and self.last_started.is_starting(origin, number):
             return f"next in line for the handler of agent {self.last_started.agent_id}"
         for batch, _ in self.waiting.among(origin, range(number, number + 1)):
@@ -1091,15 +1104,16 @@ class RunningHandlers:
         return 0
 
     def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
+        """Cancel requests. A CANCEL record for a one-way message asks for a queue group's messages to be returned."""
         mailbox = self._mailboxes.get(to_agent)
-        if mailbox is not None and (queued := [number for number in numbers if self._is_queued(outbox, number)]):
+        if mailbox is not None and (queued := [number for number in numbers if self._is_one_way(outbox, number)]):
             mailbox.return_queued(outbox.origin, min(queued))
             numbers = [number for number in numbers if number not in queued]
         waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
         if waiting and mailbox is not None:
             mailbox.cancel(outbox, dict.fromkeys(waiting))
 
-    def _is_queued(self, outbox: Outbox, number: int) -> bool:
+    def _is_one_way(self, outbox: Outbox, number: int) -> bool:
         """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
         if (work := self.find(outbox.origin, number)) is not None:
             return work.reply_to is None
@@ -1131,7 +1145,8 @@ class RunningHandlers:
         self._index_all()
         for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
             self._give_up(work, reason)
-            work.is_orphan |= not reason
+            if not reason:
+                work.is_orphan = True
         for mailbox in self._mailboxes.values():
             mailbox.abandon(outbox, reason)
 
@@ -1153,8 +1168,10 @@ class RunningHandlers:
 
     def watch(self, work: RunningHandler | None) -> None:
         """Start sending keepalives for a running handler, if its requester has asked for them."""
-        stream_state = work.message._stream_state if work is not None else None
-        if work is None or stream_state is None or stream_state.interval_s == inf:
+        if work is None:
+            return
+        stream_state = work.message._stream_state
+        if stream_state is None or stream_state.interval_s == inf:
             return
         stream_state.progress_at = self.clock() + stream_state.interval_s
         self.watched[work.message._origin, work.message._number] = work
@@ -1201,7 +1218,7 @@ class InterleavedHandlers(RunningHandler, kw_only=True):
     """
 
     owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
-    # This is the mailbox that accepted ``message``. If it is None, the caller must deliver the message itself.
+    # If no mailbox has accepted ``message``, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
 
 
@@ -1245,12 +1262,13 @@ class Mailboxes(dict[int, Mailbox]):
             OWNER.reset(token)
 
     def _sweep(self, now: float) -> float:
+        """Drop expired messages, and report the agents that are stuck. Returns the time of the next sweep."""
         if now < self._sweep_at:
             return self._sweep_at
         # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
         self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
         incidents = self._runtime.incidents
-        before = self._stuck_agents
+        stuck_before = self._stuck_agents
         self._stuck_agents = {}
         behind = [each for each in self.values() if each.backlog or (each.subscriber and each.is_subscriber_busy)]
         for mailbox in behind:
@@ -1269,7 +1287,7 @@ class Mailboxes(dict[int, Mailbox]):
                         f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
                     )
                 incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
-        for agent_id in before:
+        for agent_id in stuck_before:
             if agent_id not in self._stuck_agents:
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
         return self._sweep_at if behind else inf
@@ -1326,15 +1344,15 @@ class Mailboxes(dict[int, Mailbox]):
             return self._recheck_at
         access = self._runtime.access
         is_last = now >= self._recheck_until
-        open_before = self._undecided
-        undecided = dict[tuple[str, int], None]()
+        senders_to_check = self._undecided
+        undecided: dict[tuple[str, int], None] = {}
         self._recheck_at = inf
         self._undecided = undecided
 
         def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
             node_id = message.sender_node or ""
             to_agent = message.to_agent
-            if open_before is not None and (node_id, message.from_agent) not in open_before:
+            if senders_to_check is not None and (node_id, message.from_agent) not in senders_to_check:
                 return True
             if message.group is None and to_agent is not None:
                 verdict = access.may_send(node_id, message.from_agent, to_agent)
