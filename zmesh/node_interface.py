@@ -12,7 +12,8 @@ from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import caller_ids
-from zmesh.messaging.agent import Agent, AgentManager
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry

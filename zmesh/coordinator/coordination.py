@@ -32,7 +32,8 @@ from zmesh.coordinator.singletons import (
     with_term,
 )
 from zmesh.errors import NotJoined, UsageError
-from zmesh.messaging.agent import Agent, AgentManager
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.validation import check_seconds

@@ -14,7 +14,7 @@ from zmesh.base.incidents import Incident
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.coordinator.partitions import Partitions
 from zmesh.errors import PeerLost
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.registry.control_events import (

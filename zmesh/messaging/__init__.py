@@ -8,7 +8,8 @@ of unbounded queues. Requests, streams, groups and durable messages are built on
 
 Modules:
 
-- ``agent``: the public ``Agent``, and ``AgentManager``, which owns the agents of a node. Start reading here.
+- ``agent``: the public ``Agent``, with the fast paths of sending. Start reading here.
+- ``agent_manager``: ``AgentManager``, which owns the agents of a node, and has the slow paths.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
 - ``pacing``: whether a message is sent at once, with the next batch, or coalesced with a dense stream.
 - ``pending_requests``: requests that await a reply, and deadline propagation.

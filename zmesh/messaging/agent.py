@@ -1,4 +1,4 @@
-"""Programs send and receive through an ``Agent``. ``AgentManager`` owns all agents of a node.
+"""Programs send and receive through an ``Agent``. This module has its public methods and their fast paths.
 
 ``Agent.send`` appends a message directly to an outbox if the route is cached (``routes/cache.py``) and there is credit.
 Otherwise, its options become one ``SendOptions``. What no cache can take goes to ``AgentManager.send``, the one slow
@@ -10,24 +10,13 @@ flushed immediately (``pacing.py``).
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from asyncio import CancelledError
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
-from random import Random
 from threading import get_ident
-from typing import Any, Final, NamedTuple, Self, Unpack
-
-from msgspec.structs import replace
+from typing import Any, Final, Protocol, Self, Unpack
 
 from zmesh.base.limits import (
-    ATTACHMENT_BYTES,
-    INLINE_BYTES,
-    LAST_CHUNK_BYTES,
-    MAX_NUMBER,
-    MESSAGE_ID_BYTES,
     RECORD_OVERHEAD_BYTES,
 )
 from zmesh.base.model import (
@@ -37,8 +26,6 @@ from zmesh.base.model import (
     MessagePriority,
     MessageType,
     MissedMessages,
-    Overflow,
-    encoded_answer,
     is_agent_id,
 )
 from zmesh.base.process.forks import senders
@@ -46,69 +33,40 @@ from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
 from zmesh.base.records import MAX_WEIGHT, AgentRecord
 from zmesh.errors import (
-    AgentExists,
     ConfigurationError,
-    MessageFailed,
-    NetworkError,
-    NotJoined,
-    PeerLost,
-    UnknownAgent,
-    UsageError,
 )
 from zmesh.messaging.denials import Denials
-from zmesh.messaging.durable.groups.directory import GroupDirectory
-from zmesh.messaging.durable.locator import encode_target
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.groups import Groups
-from zmesh.messaging.groups.publisher import PublishedRecord
-from zmesh.messaging.groups.queue_groups import Queues
-from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.mailboxes.cycles import CycleLimiter
-from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
-from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
+from zmesh.messaging.mailboxes.handlers import Answer
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.outbox import Route
+from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
-from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.progress import OnProgress
-from zmesh.messaging.routes.cache import MessageRoutes, take_room
-from zmesh.messaging.routes.cyclic_sends import CyclicSender
-from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
-from zmesh.messaging.routes.router import COUNTED, KEYED, RouteInfo, Router, has_room
+from zmesh.messaging.routes.cache import MessageRoutes
 from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
-from zmesh.messaging.rpc.slot_requests import SlotRequester
-from zmesh.messaging.rpc.slots import SlotServer
 from zmesh.messaging.rpc.streams import Stream
+from zmesh.messaging.tracing import Tracing
 from zmesh.messaging.validation import (
     EventId,
     SendOptions,
     check_agent_id,
     check_ahead,
     check_destination,
-    check_encoding,
-    check_mailbox,
     check_progress,
     check_seconds,
     checked_capabilities,
     checked_capability,
-    checked_concurrency,
     checked_group_name,
-    checked_label,
     checked_last,
     checked_payload,
 )
 from zmesh.registry.health import HealthCheck, HealthMonitor
-from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.protocol.codec import check_agent as check_record
-from zmesh.registry.registry import Registry
-from zmesh.security.crypto.sealing import Sealer, purpose_of_message
-from zmesh.security.crypto.session_keys import KEY_LIFETIME_S, MAX_SESSION_PAYLOAD_BYTES, SessionKey
-from zmesh.transport.interfaces import BroadcastSigning
-
-logger = logging.getLogger("zmesh.messages")
-
 
 # Enum members are looked up once, because the hot paths use them.
 _NORMAL: Final = MessagePriority.NORMAL
@@ -117,22 +75,34 @@ _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
 _BROADCAST: Final = MessageType.BROADCAST
 _BYTES: Final = Encoding.BYTES
-_DEFAULT_OPTIONS: Final = SendOptions()
+DEFAULT_OPTIONS: Final = SendOptions()
 # A timeout of these types needs only a quick range check. Any other value is passed to ``check_seconds``.
 _TIMEOUT_TYPES: Final = (float, int)
-# When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
-# interval between these announcements grows by this much per agent.
-ANNOUNCE_AGENT_S: Final = 1e-4
-MAX_AGENTS: Final = 10_000  # The limit applies to each node.
-# A new agent's message can arrive before this node's registry lists the agent. The sender's node is then remembered for
-# this long, so that the receiver can answer. The registry learns of an agent within 1 s, or 3 s in a large mesh.
-NEWCOMER_S: Final = 5.0
-# Messages from zmesh itself have this sender id.
-SYSTEM_AGENT: Final = 0
-# The coroutine of a send, which does nothing until it is awaited.
-Sending = Coroutine[Any, Any, Receipt]
 
-SendMethod = Callable[["Agent", int | Capability, bytes, SendOptions], Sending]
+
+class AgentOwner(Protocol):
+    """The part of ``AgentManager`` (``agent_manager.py``) that an agent uses. That class documents these methods."""
+
+    thread: LoopThread
+    max_message_bytes: int
+    request_timeout_s: float
+    pacer: SendPacer
+    tracing: Tracing
+    groups: Groups
+    durable: DurableMessages
+    recipients: Recipients
+    denials: Denials
+    health: HealthMonitor
+
+    def requester_of(self, agent: Agent) -> Requester: ...
+    def check_open(self, agent: Agent) -> None: ...
+    def announce(self, agent_id: int) -> None: ...
+    async def unregister(self, agent_id: int) -> None: ...
+    def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]: ...
+    def publish(
+        self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str
+    ) -> Awaitable[Receipt]: ...
+    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None: ...
 
 
 @exported_from("zmesh")
@@ -148,7 +118,7 @@ class Agent:
 
     def __init__(
         self,
-        messenger: AgentManager,
+        messenger: AgentOwner,
         mailbox: Mailbox,
         capabilities: tuple[str, ...],
         metadata: Mapping[str, str],
@@ -175,7 +145,7 @@ class Agent:
         self._inline_bytes = self.route_cache.max_bytes
         self._by_agent = self.route_cache.by_agent
         self._by_capability = self.route_cache.by_capability
-        self._options = _DEFAULT_OPTIONS  # The last options are kept, so that they need not be validated again.
+        self._options = DEFAULT_OPTIONS  # The last options are kept, so that they need not be validated again.
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
@@ -466,7 +436,7 @@ class Agent:
         if is_plain and not (key or (self._tracing.is_on and self._tracing.applies())):
             receipt = self._groups.publish_at_once(self.agent_id, group, payload, encoding)
         if receipt is None:
-            options = _DEFAULT_OPTIONS
+            options = DEFAULT_OPTIONS
             if not is_plain or encoding is not _BYTES:
                 options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable)
             receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
@@ -506,7 +476,7 @@ class Agent:
         if not is_traced:
             receipt = self._groups.publish_at_once(self.agent_id, None, payload, encoding)
         if receipt is None:
-            options = _DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
+            options = DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
             receipt = await self._manager.publish(self.agent_id, None, payload, options, "")
         return await self._pacer.flush(receipt) if is_due else receipt
 
@@ -601,7 +571,7 @@ class Agent:
         if weight is None:
             weight = self._weight
         self._manager.check_open(self)
-        _check_agent(self.agent_id, names, handler=None, metadata=metadata, health=None, weight=weight)
+        check_agent_settings(self.agent_id, names, handler=None, metadata=metadata, health=None, weight=weight)
         self._capabilities = names
         self._weight = weight
         self._metadata.replace(dict(metadata))
@@ -691,723 +661,7 @@ class Metadata(dict[str, str]):
         self._change(metadata={})
 
 
-class _UnlistedSender(NamedTuple):
-    """An agent whose first message has arrived before the registry lists the agent."""
-
-    node_id: str
-    expires_at: float
-
-
-class AgentManager:
-    """Owns the agents of this node, and finds the routes for what they send.
-
-    ``Agent`` has only the fast paths, which use a cached route and never wait. All other sends come here: the first
-    message to a destination, and messages that are large, durable, traced or must wait for credit. The manager
-    also announces its agents to the registry, and discards all cached routes when the mesh changes.
-    """
-
-    def __init__(
-        self,
-        plane: DataPlane,
-        signer: BroadcastSigning,
-        registry: Registry,
-        durable: DurableMessages,
-        directory: GroupDirectory,
-        *,
-        request_timeout_s: float,
-        handler_concurrency: int,
-        member_absence_s: float,
-        agents_changed: Callable[[tuple[AgentRecord, ...]], None],
-        own_record: PublishedRecord,
-        control: LoadChannel,
-        peers: InitialSync,
-    ) -> None:
-        self._runtime = runtime = plane.runtime
-        self.tracing = runtime.tracing
-        self._links = plane.links
-        self._mailboxes = plane.mailboxes
-        self._full_mailboxes = plane.dispatcher.full_mailboxes
-        self.thread = LoopThread(runtime.loop)
-        self._peers = peers
-        self._registry = registry
-        self.durable = durable
-        self.local = plane.local
-        loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
-        self.router = Router(runtime, plane.links, registry, self.local, loads)
-        self.slot_requester = SlotRequester(plane, registry, self.router)
-        self.slot_server = SlotServer(plane)
-        self.requests = plane.requests
-        self.request_timeout_s = request_timeout_s
-        self.max_message_bytes = runtime.max_message_bytes
-        self._plane = plane
-        cycles = CycleLimiter(runtime, plane.mailboxes)
-        self._cyclic = CyclicSender(plane, self.router, cycles)
-        self.queues = Queues(plane, registry, self.router, cycles, self._append)
-        self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
-        self.denials = Denials(runtime, registry, self.groups.memberships)
-        self.pacer = plane.links.pacer
-        self.health = HealthMonitor(self._announce_health, runtime.tasks)
-        self._agents: dict[int, Agent] = {}
-        self.recipients = Recipients(
-            plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
-        )
-        durable.locator = self.recipients
-        self._records: dict[int, AgentRecord] = {}
-        self._unlisted_senders: dict[int, _UnlistedSender] = {}
-        self._announce_timer: asyncio.TimerHandle | None = None
-        self._announced_at = 0.0
-        # This timer discards the cached session keys of end-to-end encrypted messages.
-        self._key_expiry: asyncio.TimerHandle | None = None
-        self.routing: dict[Agent, None] = {}  # These agents have cached routes.
-        # ``send_message`` sends without an ``Agent`` object, so it has a route cache of its own.
-        self._message_routes = MessageRoutes(runtime.max_message_bytes)
-        # The generator is seeded, so that simulations are reproducible.
-        self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
-        self._handler_concurrency = handler_concurrency
-        self._agents_changed = agents_changed
-        self._has_left = False
-        runtime.access.on_sender.append(self._remember_sender)
-
-    # -- agents --------------------------------------------------------------------------------------------------------
-
-    def register(
-        self,
-        agent_id: int | None,
-        capabilities: Sequence[str],
-        handler: Handler | None,
-        metadata: Mapping[str, str] | None,
-        health: HealthCheck | None,
-        weight: int,
-        mailbox_limit: int = DEFAULT_LIMIT,
-        overflow: Overflow = Overflow.BLOCK,
-        *,
-        payload_views: bool = False,
-        concurrency: int | None = None,
-        random_ids: range = range(10**11, 10**12),
-    ) -> Agent:
-        """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
-        is_lasting = agent_id is not None
-        if agent_id is None:
-            agent_id = self._free_id(random_ids)
-        names = checked_capabilities(capabilities)
-        _check_agent(agent_id, names, handler, metadata, health, weight)
-        check_mailbox(mailbox_limit, overflow)
-        default = self._handler_concurrency
-        has_handler = handler is not None
-        concurrency = checked_concurrency(concurrency, default, mailbox_limit, overflow, has_handler=has_handler)
-        if agent_id in self._agents:
-            raise AgentExists(f"agent {agent_id} is already registered on this node")
-        if len(self._agents) >= MAX_AGENTS:
-            raise UsageError(f"too many agents: a node can have at most {MAX_AGENTS}")
-        mailbox = self._mailboxes.open(
-            agent_id, handler, concurrency, mailbox_limit, overflow, takes_views=payload_views
-        )
-        agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
-        self.health.watch(agent_id, health)
-        self.announce(agent_id)
-        self.durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
-        return agent
-
-    def begin_startup(self, agent_id: int) -> None:
-        """Mark an agent as starting. Call this before registering the agent.
-
-        The agent can send messages, but gets no work until ``end_startup`` is called.
-        """
-        self.health.begin_startup(agent_id)
-
-    async def end_startup(self, agents: Collection[Agent]) -> None:
-        """Announce agents that were starting, and wait until the publishers know their queue groups."""
-        for agent in agents:
-            self.health.end_startup(agent.agent_id)
-            if agent.agent_id in self._agents:
-                self.announce(agent.agent_id)
-                self.durable.serve(agent.agent_id, is_present=True)
-        wait = self.groups.memberships.wait_until_queue_is_known
-        await asyncio.gather(*(wait(agent.agent_id, group) for agent in agents for group in agent.queues))
-
-    async def unregister(self, agent_id: int) -> None:
-        """Close an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""
-        check_agent_id(agent_id)
-        agent = self._agents.pop(agent_id, None)
-        if agent is None:
-            raise UnknownAgent(f"agent {agent_id} is not registered on this node")
-        agent.forget_routes()
-        self.slot_server.close(agent_id)
-        self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)
-        self.durable.serve(agent_id, is_present=False)
-        groups = self.recipients.groups_of(agent)
-        self.groups.memberships.forget_agent(agent_id)
-        mailbox = self._mailboxes.pop(agent_id)
-        mailbox.close()
-        mailbox.reader.fail_unanswered()
-        self.announce(agent_id)
-        await self.recipients.forget(agent, groups)
-        await self.health.forget(agent_id)
-
-    def check_open(self, agent: Agent) -> None:
-        """Check that an agent can be used.
-
-        Raises:
-            UsageError: The caller is on the wrong thread.
-            NotJoined: The node has left the mesh.
-            UnknownAgent: The agent is closed.
-        """
-        self.thread.check()
-        if self._has_left:
-            raise NotJoined(
-                f"{agent!r} belongs to a network that has left the mesh: join again, then register the agent again"
-            )
-        if self._agents.get(agent.agent_id) is not agent:
-            raise UnknownAgent(f"{agent!r} is closed: register it again")
-
-    async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
-        """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
-
-        The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
-        meanwhile.
-        """
-        check_destination(to)
-        if self._peers.is_synced or to in self._unlisted_senders:
-            return 0.0
-        began = self._runtime.clock()
-        await self._peers.wait_for_agent(to, timeout_s)
-        self.check_open(agent)
-        return self._runtime.clock() - began
-
-    async def _options_once_known(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
-        """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
-        ttl_ms = options.ttl_ms
-        waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
-        if ttl_ms and waited_s:
-            return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
-        return options
-
-    def requester_of(self, agent: Agent) -> Requester:
-        """Create the ``Requester`` that sends the requests of a new agent."""
-
-        def outbox_to(to: int) -> Outbox:
-            outbox = self._outbox_to(to)
-            self._check_alive(outbox.origin.node_id)
-            self.routing[agent] = None
-            return outbox
-
-        check_open = partial(self.check_open, agent)
-        until_known = partial(self._until_known, agent)
-        return Requester(
-            agent.agent_id,
-            self._plane,
-            self.router,
-            self.slot_requester,
-            self._peers,
-            check_open,
-            until_known,
-            outbox_to,
-        )
-
-    def _agents_with_capabilities(self) -> list[int]:
-        return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
-
-    def routes(self, capability: str | None) -> list[RouteInfo]:
-        """Return the load and the circuit breaker state of each agent that has ``capability``."""
-        return self.router.routes(capability)
-
-    def _free_id(self, ids: range) -> int:
-        """Return an unused random agent id. With 12 digits, it is unlikely to collide with an id chosen elsewhere."""
-        while True:
-            agent_id = self._rng.randrange(ids.start, ids.stop)
-            if self._registry.home_of(agent_id) is None:
-                return agent_id
-
-    def records(self) -> tuple[AgentRecord, ...]:
-        """The registry entries of this node's agents, sorted by agent id."""
-        return tuple(self._records[agent_id] for agent_id in sorted(self._records))
-
-    def _announce_health(self) -> None:
-        for agent_id in list(self._agents):
-            if self._records[agent_id].healthy is not self.health.is_well(agent_id):
-                self.announce(agent_id)
-
-    def announce(self, agent_id: int) -> None:
-        """Announce that an agent was registered, changed or closed. This node's registry is updated immediately.
-
-        Announcements to other nodes are batched, because each one lists all agents of this node. The more agents there
-        are, the longer the batching interval is.
-        """
-        agent = self._agents.get(agent_id)
-        if agent is None:
-            del self._records[agent_id]
-        else:
-            known = self._records.get(agent_id)
-            self._records[agent_id] = AgentRecord(
-                agent_id,
-                agent.capabilities,
-                dict(agent.metadata),
-                self.health.is_well(agent_id),
-                agent.weight,
-                tuple(sorted(agent.queues.items())),
-                known.since_ms if known is not None else self._runtime.wall_ms(),
-            )
-        self._registry.table.change_own_agent(agent_id, self._records.get(agent_id))
-        self.forget_routes()
-        if self._announce_timer is None:
-            wait_s = self._announced_at + ANNOUNCE_AGENT_S * len(self._records) - self._runtime.clock()
-            self._announce_timer = asyncio.get_running_loop().call_later(max(0.0, wait_s), self._announce_all)
-
-    def _announce_all(self) -> None:
-        self._announce_timer = None
-        self._announced_at = self._runtime.clock()
-        self._agents_changed(self.records())
-        self.denials.reconcile()
-
-    def forget_routes(self) -> None:
-        """Discard all cached routes and access decisions, because the mesh has changed."""
-        self._runtime.access.mesh_changed()
-        for agent in self.routing:
-            agent.forget_routes()
-        self.routing.clear()
-        self._message_routes.clear()
-        if self._unlisted_senders:
-            home_of = self._registry.home_of
-            self._unlisted_senders = {
-                sender: entry for sender, entry in self._unlisted_senders.items() if home_of(sender) is None
-            }
-        self.router.mesh_changed()
-        self.queues.sender.models.clear()
-        self.recipients.forget_plans()
-        self.durable.mesh_changed()
-
-    def policy_changed(self) -> None:
-        """Apply the new policy to routes, groups, and messages that wait in mailboxes."""
-        self.forget_routes()
-        self.groups.policy_changed()
-        self._mailboxes.policy_changed()
-        self.denials.reconcile()
-
-    # -- the slow paths ------------------------------------------------------------------------------------------------
-
-    def publish(self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str) -> Sending:
-        """Publish a message that ``Groups.publish_at_once`` cannot take. If ``group`` is None, broadcast it."""
-        if group is None or not (options.is_sealed or options.is_durable):
-            sending = self.groups.publish(from_agent, group, payload, options, key)
-        elif key:
-            raise UsageError(
-                "key= cannot be combined with durable=True or sealed=True: durable messages have no key, and the key "
-                "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
-            )
-        elif options.is_durable:
-            sending = self.recipients.publish(from_agent, group, payload, options)
-        else:
-            sending = self.groups.publish_sealed(from_agent, group, payload, options)
-        if self.tracing.has_spans:
-            return self.tracing.send_in(self.tracing.begin("publish", group, from_agent, payload), sending)
-        return sending
-
-    def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]:
-        """Send a message that has no cached route, is large or traced, or must wait."""
-        if options.is_sealed:
-            send = self._send_sealed
-        elif options.is_durable:
-            send = self._send_durable
-        else:
-            send = self._send_plain
-        tracing = self.tracing
-        if tracing.has_spans or (tracing.is_on and tracing.applies()):
-            return self._send_traced(send, agent, to, payload, options)
-        return send(agent, to, payload, options)
-
-    async def _send_traced(
-        self, send: SendMethod, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
-    ) -> Receipt:
-        """Send a message that needs its own tracing span, or is part of an existing trace."""
-        tracing = self.tracing
-        span = tracing.begin("send", to, agent.agent_id, payload)
-        # Without a span to record, a plain message needs only the trace headers, so try the cached route.
-        if (
-            not (options.is_sealed or options.is_durable)
-            and (span is None or not span.is_recording())
-            and (receipt := agent.route_cache.try_send(agent.agent_id, to, payload, options, tracing.headers(span)))
-        ):
-            return receipt
-        return await tracing.send_in(span, send(agent, to, payload, options))
-
-    async def _send_plain(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
-        data = checked_payload(payload, self.max_message_bytes)
-        if not self._peers.is_synced:
-            options = await self._options_once_known(agent, to, options)
-        if isinstance(to, Capability):
-            return await self._send_by_capability(agent, to, data, options)
-        while True:
-            self.check_open(agent)
-            route = agent.plain_route(to) if type(to) is int else None
-            trace = self.tracing.headers() if self.tracing.is_on else None
-            if route is None or route.options != options or route.trace is not trace:
-                outbox = self._outbox_to(to) if route is None else route.outbox
-                route = message_route(outbox, agent.agent_id, to, options, trace)
-            agent.route_cache.remember(route)
-            self.routing[agent] = None
-            try:
-                return Receipt(route.outbox, await self._append(route, data))
-            except PeerLost:
-                # Retry if the link is outdated, for example because the peer has restarted. The message was never sent
-                # completely, so a retry creates no duplicate. Messages above ``LAST_CHUNK_BYTES`` are not retried.
-                if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
-                    raise
-                agent.forget_routes()
-
-    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:
-        """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message."""
-        router = self.router
-        from_agent = agent.agent_id
-        ttl_ms = options.ttl_ms
-        self.check_open(agent)
-        # Small, ordinary messages wait until any of the agents has room. The others wait in the chosen agent's outbox,
-        # which applies their TTL and priority, and splits them into chunks.
-        waits_for_chosen_agent = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
-        checked_capability(to.name)
-        agent.route_cache.remember_capability(router, from_agent, to)
-        self.routing[agent] = None
-        expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
-        while True:
-            self.check_open(agent)
-            destination, outbox = router.choose_open(to, from_agent)
-            is_open = has_room(outbox, destination.agent_id)
-            is_immediate = is_open and len(payload) <= outbox.whole_bytes
-            # A handler must not wait for the agents of its own capability, because they may all wait for each other.
-            own = None if is_immediate else self._cyclic.own_candidate(to)
-            if own is not None and not is_open and to.choice not in KEYED:
-                destination = own
-                outbox = self.local
-            route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
-            try:
-                if is_immediate or destination is own:
-                    number = await self._append(route, payload)
-                elif own is not None and not ttl_ms:
-                    number = await self._cyclic.send_to_sibling(self._mailboxes[own.agent_id], to, route, payload)
-                elif waits_for_chosen_agent or not await self.requests.unless_dead(
-                    outbox, router.wait_for_room(to, from_agent, len(payload))
-                ):
-                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
-                else:
-                    # One of the agents has room now, so choose again.
-                    continue
-            # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
-            except PeerLost:
-                if outbox.closed is not None and self._is_current(outbox):
-                    raise
-                if ttl_ms:
-                    options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
-                continue
-            if to.choice in COUNTED:
-                outbox.want_ack()
-                router.sent(destination, outbox, number, 1)
-            return Receipt(outbox, number)
-
-    async def _append(self, route: Route, payload: bytes, label: Label | None = None) -> int:
-        """Append a message to the route's outbox once there is room, and return the message's record number.
-
-        Raises ``MessageFailed`` if the TTL expires during the wait, or ``PeerLost`` if the peer is lost.
-        """
-        if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
-            return await self._append_when_possible(route, payload, label)
-        # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
-        route = route.copy()
-        ttl_ms = route.ttl_ms
-        to_node = route.outbox.origin.node_id
-        expires_at = self._runtime.clock() + ttl_ms / 1000
-        try:
-            async with asyncio.timeout(ttl_ms / 1000):
-                return await self._append_when_possible(route, payload, label, expires_at)
-        except TimeoutError:
-            text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
-            message_id = ""
-            if label is not None:
-                message_id, _ = label
-            self._runtime.losses.record(
-                LossCause.EXPIRED,
-                "",
-                0,
-                detail=text,
-                to_node=to_node,
-                from_agent=route.from_agent,
-                to_agent=route.to_agent,
-                ids=[message_id],
-            )
-            raise MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text) from None
-
-    async def _append_when_possible(
-        self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
-    ) -> int:
-        """Wait for the receiver's mailbox, then for credit, and append the message. Returns its record number."""
-        outbox = route.outbox
-        # A handler that sends to its own agent would wait for itself, so ``CyclicSender`` takes its message.
-        if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
-            sender = self._mailboxes.of_current_handler()
-            if sender is not None and sender.agent_id == route.to_agent:
-                # A long backlog would drop these messages, so they keep their backpressure while that is safe.
-                is_perishable = sender.drops or route.ttl_ms
-                if not is_perishable or await self._cyclic.would_block_agent(sender):
-                    return await self._cyclic.send_locally(sender, route, payload, label)
-        if route.to_agent in outbox.full_mailboxes:
-            await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            self._spend_ttl(route, expires_at)
-        if len(payload) > INLINE_BYTES:
-            return await outbox.send_large(route, payload, label)
-        if outbox.budget <= 0:
-            await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
-            self._spend_ttl(route, expires_at)
-        if label is not None:
-            return outbox.append_labelled(route, payload, label)
-        return outbox.append(route, payload)
-
-    def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
-        if expires_at is not None:
-            route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
-
-    async def _send_sealed(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
-        """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
-        self.check_open(agent)
-        from_agent = agent.agent_id
-        options = await self._options_once_known(agent, to, options)
-        to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
-        node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
-        if node_id is None and options.is_durable:
-            node_id = self._registry.table.last_home_of(to_agent)
-        if node_id is None:
-            raise UnknownAgent(
-                f"cannot seal (end-to-end encrypt) a message for agent {to_agent}, because that agent is not "
-                f"registered on any node: wait for it with network.registry.wait_for_agent({to_agent}), then send "
-                "again"
-            )
-        if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
-            raise UsageError(
-                f"node {node_id} runs an older version of zmesh that cannot decrypt sealed (end-to-end encrypted) "
-                "messages: upgrade it"
-            )
-        data = checked_payload(payload, self._runtime.max_message_bytes)
-        sealer = self._runtime.sealer
-        purpose = purpose_of_message(from_agent, to_agent)
-        # Encrypt a durable message without a session key. Before the message is delivered, the receiver might be
-        # downgraded to a zmesh version that does not support session keys.
-        if options.is_durable:
-            return await self._send_durable(agent, to_agent, sealer.seal(data, [node_id], purpose), options)
-        key = None
-        # Encryption with a session key adds more overhead, which could push a large message over the size limit.
-        if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
-            key = self._session_key(sealer, agent, to_agent, node_id)
-        data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
-        route = message_route(self._outbox_to(to_agent), from_agent, to_agent, options, self.tracing.headers())
-        # Check the size again, because encryption has enlarged the message. An oversized message would make the peer
-        # end the session.
-        if route.outbox is not self.local and len(data) > INLINE_BYTES:
-            checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
-        if key is not None:
-            agent.route_cache.sealed[to_agent] = route, key
-            self.routing[agent] = None
-        return Receipt(route.outbox, await self._append(route, data))
-
-    def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
-        """Return a cached or new session key for encrypting messages to an agent.
-
-        Returns None if the agent's node runs a version of zmesh that does not support session keys.
-        """
-        if not self._registry.table.nodes[node_id].record.supports_session_keys:
-            return None
-        _, last = agent.route_cache.sealed.get(to_agent, (None, None))
-        if last is not None and last.reader == node_id and last.is_valid():
-            return last
-        if self._key_expiry is None:
-            self._key_expiry = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
-        return SessionKey(sealer, node_id, purpose_of_message(agent.agent_id, to_agent))
-
-    def _discard_session_keys(self) -> None:
-        self._key_expiry = None
-        for agent in self.routing:
-            agent.route_cache.sealed.clear()
-
-    async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
-        """Send a message that survives restarts. This node stores the message until the receiver has stored it.
-
-        A message to a capability goes to another agent with that capability if the chosen one is lost.
-        """
-        self.check_open(agent)
-        data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
-        target = ""
-        if isinstance(to, Capability):
-            await self._until_known(agent, to)
-            target = encode_target(to)
-            to = self.router.choose(to, agent.agent_id).agent_id
-        else:
-            check_agent_id(to)
-        outbox = self.durable.outbox or await self.durable.open_outbox()
-        return await outbox.submit(agent.agent_id, to, data, options, target)
-
-    async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
-        """Send a message from the system agent to every agent of the mesh."""
-        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
-        options = _DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
-        receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, options)
-        return await self.pacer.flush(receipt) if is_due else receipt
-
-    def send_at_once(self, message: AgentMessage) -> Receipt | None:
-        """Append a ready-made message of a burst to the open record group. Returns None if it needs ``send_message``.
-
-        This hot path inlines ``Outbox.append_labelled``, and accepts only values that pass cheap checks.
-        """
-        route = self._message_routes.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
-        if route is None or route.payloads is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
-            return None
-        outbox = route.outbox
-        payload = message.payload
-        message_id = message.message_id
-        if not (
-            type(message.from_agent) is int
-            and message.from_agent == route.from_agent
-            and message.priority is route.priority
-            and message.ttl is route.ttl_ms
-            and message.message_type is route.message_type
-            and message.encoding is route.encoding
-            and type(payload) is bytes
-            and len(payload) <= self._message_routes.max_bytes
-            and type(message_id) is str
-            and message_id.isascii()
-            and 0 < len(message_id) <= MESSAGE_ID_BYTES
-            and type(message.timestamp) is int
-            and 0 <= message.timestamp <= MAX_NUMBER
-            and outbox.budget > 0
-            and (route.to_agent not in outbox.full_mailboxes or take_room(route))
-        ):
-            return None
-        route.payloads.append(payload)
-        outbox.ids.append(message_id)
-        outbox.timestamps.append(message.timestamp)
-        outbox.budget -= len(payload) + len(message_id) + RECORD_OVERHEAD_BYTES + LABEL_OVERHEAD_BYTES
-        number = outbox.next_record
-        outbox.next_record = number + 1
-        return Receipt(outbox, number, message_id)
-
-    def send_message(self, message: AgentMessage) -> Sending:
-        """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""
-        if self.tracing.has_spans:
-            span = self.tracing.begin("send", message.to_agent, message.from_agent, message.payload)
-            return self.tracing.send_in(span, self._send_message(message))
-        return self._send_message(message)
-
-    async def _send_message(self, message: AgentMessage) -> Receipt:
-        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
-        from_agent = message.from_agent
-        to = message.to_agent
-        label = checked_label(message)
-        options = SendOptions(message.message_type, message.priority, message.ttl, message.encoding)
-        trace = self.tracing.headers() if self.tracing.is_on else None
-        if to is None:
-            data = checked_payload(message.payload, self.max_message_bytes)
-            receipt = await self.groups.broadcast_message(from_agent, data, options, label)
-        elif sent := self._message_routes.try_send(from_agent, to, message.payload, options, trace, label):
-            receipt = sent
-        else:
-            data = checked_payload(message.payload, self.max_message_bytes)
-            if not self._peers.is_synced:
-                check_destination(to)
-                await self._peers.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
-            route = message_route(self._outbox_to(to), from_agent, to, options, trace)
-            self._message_routes.remember(route)
-            receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
-        return await self.pacer.flush(receipt) if is_due else receipt
-
-    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
-        """Answer a request, or confirm that a durable message was handled. See ``Agent.reply``."""
-        self.thread.check()
-        max_bytes = self._runtime.max_message_bytes
-        if isinstance(payload, AgentMessage):
-            encoding = encoding or payload.encoding
-            payload = payload.payload
-        is_items = is_streamed(payload)
-        if is_items and not message.is_stream:
-            payload = await joined_items(payload, max_bytes)
-            is_items = False
-        data: Answer = payload if is_items else checked_payload(payload, max_bytes)
-        if encoding is not _BYTES and isinstance(data, bytes):
-            check_encoding(encoding)
-            data = encoded_answer(data, encoding)
-        mailbox = self._mailboxes.get(agent.agent_id)
-        if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:
-            raise UsageError(
-                f"{message!r:.200} is not a pending request of agent {agent.agent_id}: only a message from "
-                "request() or stream() can be answered, once, by the agent that has received it"
-            )
-        rest = mailbox.reader.reply(message, data)
-        if rest is not None:
-            await rest
-
-    def _outbox_to(self, agent_id: int) -> Outbox:
-        check_agent_id(agent_id)
-        if agent_id in self._agents:
-            return self.local
-        node_id = self._home_of(agent_id)
-        if node_id is None:
-            why = self._registry.table.why_missing()
-            reason = f": {why}" if why else ""
-            raise UnknownAgent(f"agent {agent_id!r} was not found on any known node{reason}")
-        return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
-
-    def _remember_sender(self, node_id: str, agent_id: int) -> None:
-        """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
-        if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
-            return
-        expires_at = self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
-        self._unlisted_senders[agent_id] = _UnlistedSender(node_id, expires_at)
-        if len(self._unlisted_senders) > MAX_AGENTS:
-            oldest = next(iter(self._unlisted_senders))
-            del self._unlisted_senders[oldest]
-
-    def forget_senders(self, node_id: str) -> None:
-        """Discard the entries that ``_remember_sender`` made for a node, because the node has left."""
-        self._unlisted_senders = {
-            sender: entry for sender, entry in self._unlisted_senders.items() if entry.node_id != node_id
-        }
-
-    def _check_alive(self, node_id: str) -> None:
-        """Raise ``PeerLost`` if the registry considers the node dead.
-
-        The check is skipped if an agent that the registry does not list yet has sent a message from that node. Such a
-        message shows that the registry is out of date.
-        """
-        if all(sender.node_id != node_id for sender in self._unlisted_senders.values()):
-            self._registry.check_alive(node_id)
-
-    def _home_of(self, agent_id: int) -> str | None:
-        """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
-        node_id = self._registry.home_of(agent_id)
-        if node_id is None and agent_id in self._unlisted_senders:
-            node_id, until = self._unlisted_senders[agent_id]
-            if until < self._runtime.clock():
-                del self._unlisted_senders[agent_id]
-                return None
-        return node_id
-
-    def _is_current(self, outbox: Outbox) -> bool:
-        """Whether the outbox is still in use. A link is replaced when its session ends."""
-        return outbox is self.local or outbox in self._links.all()
-
-    # -- shutdown ------------------------------------------------------------------------------------------------------
-
-    def close(self, error: NetworkError) -> None:
-        """Close all agents, because the node leaves."""
-        self._has_left = True
-        if self._key_expiry is not None:
-            self._key_expiry.cancel()
-        if self._announce_timer is not None:
-            self._announce_timer.cancel()
-        self.forget_routes()
-        for mailbox in self._mailboxes.values():
-            mailbox.close()
-        self._mailboxes.clear()
-        self.slot_requester.fail(error)
-        self.local.close(error)
-
-
-def _check_agent(
+def check_agent_settings(
     agent_id: int,
     capabilities: tuple[str, ...],
     handler: object,

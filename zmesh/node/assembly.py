@@ -27,7 +27,7 @@ from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
 from zmesh.errors import KeystoreError, PeerLost, RequestTimeout, UsageError
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.definitions import Definitions
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing

@@ -19,7 +19,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError, ProtocolViolation, UsageError
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
