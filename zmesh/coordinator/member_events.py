@@ -194,7 +194,9 @@ class MemberEventHandler:
                 "processed"
             )
             self._requests.fail(link, PeerLost(reason))
-            self._mailboxes.handlers.requester_lost(link, "the caller's node stopped responding and was presumed dead")
+            self._mailboxes.request_control.requester_lost(
+                link, "the caller's node stopped responding and was presumed dead"
+            )
 
     def _schedule_giving_up(self, record: NodeRecord) -> None:
         """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""

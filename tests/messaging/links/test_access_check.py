@@ -14,7 +14,7 @@ from zmesh.base.model import Overflow
 from zmesh.base.records import AgentRecord
 from zmesh.messaging.links.access_check import UNKNOWN_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, RefusalReport, decode_failure

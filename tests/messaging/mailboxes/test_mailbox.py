@@ -16,7 +16,7 @@ from zmesh.base.model import AgentMessage, Overflow
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.batches import Batch
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.runtime import NodeRuntime

@@ -25,7 +25,7 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
 from tests.support.real_meshes import PATIENCE_S, agents, give_up_peer, node_of, read, until
 from zmesh import Capability
-from zmesh.messaging.mailboxes.mailbox import RunningHandlers
+from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.balancing import FAILURES_IN_A_ROW

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.real_meshes import node_of
 from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, NodeStatus, Refused, Registry
-from zmesh.messaging.mailboxes.mailbox import UNKNOWN_S
+from zmesh.messaging.mailboxes.table import UNKNOWN_S
 from zmesh.security import AuditQuery
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.state.weak.access_check import HAND_OVER_S

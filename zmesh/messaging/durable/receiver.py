@@ -28,7 +28,7 @@ from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
 from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
 from zmesh.messaging.durable.work_queue import ReceivedWork
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.durable import (
     ENDED,
     AckStored,

@@ -47,7 +47,8 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.mailboxes.batches import Batch
-from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import HIGH, Origin, of_trace, retained_messages
 from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, PRIORITIES
 from zmesh.messaging.protocol.loss_log import LossCause

@@ -38,7 +38,7 @@ from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import (
     Origin,
     from_origin,

@@ -50,7 +50,7 @@ from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
 from zmesh.messaging.pacing import WAIT_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from zmesh.base.process.timers import TimerGroup
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import CreditWindow
-from zmesh.messaging.mailboxes.mailbox import UNKNOWN_S
+from zmesh.messaging.mailboxes.table import UNKNOWN_S
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pending_requests import REFUSED
 from zmesh.messaging.protocol.frames import Kind, RecordGroup

@@ -12,7 +12,7 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.links.status_reports import MessageReports
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.session import PROBE_WAIT
 from zmesh.messaging.runtime import NodeRuntime

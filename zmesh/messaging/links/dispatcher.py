@@ -15,7 +15,7 @@ from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import (
     FullMailboxes,
     Outbox,
@@ -96,7 +96,7 @@ class RecordDispatcher:
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
         self._topic_controls: TopicControlReceiver | None = None
         self.register(requests.receive_items, Kind.ITEM, Kind.PROGRESS)
-        self.register(mailboxes.handlers.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
+        self.register(mailboxes.request_control.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
         self.register(self._receive_controls, Kind.CONTROL)
         self.register_control(AskOutcome, self.delivery_status.asked)
         self.register_control(OutcomeReport, self.delivery_status.receive_outcome)

@@ -684,7 +684,7 @@ class Link(FrameOutbox):
         if self.inbound.number:
             # Cancel the handlers of the old session's requests. The new session reuses request numbers, so the peer
             # could mistake a late reply for the reply to a new request.
-            self._dispatcher.mailboxes.handlers.requester_lost(self)
+            self._dispatcher.mailboxes.request_control.requester_lost(self)
         self.inbound = InboundSession(remote_session, self._table, self.node_id)
         # A node's session counter starts at its incarnation number. So the session number can stand in for the peer's
         # incarnation: both are greater than the incarnations of the peer's earlier processes.
@@ -906,7 +906,7 @@ class Link(FrameOutbox):
         self._dispatcher.end_session(self, error)
         self._table.ended_sessions.sending_ended(self.receipt_prefix, self.sending.acked)
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
-        self._dispatcher.mailboxes.handlers.requester_lost(self)
+        self._dispatcher.mailboxes.request_control.requester_lost(self)
         self.transport.close(linger_ms)
         self.break_reference_cycles()
 

@@ -24,7 +24,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
 from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import HANDLED, OnOutcome
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -327,7 +327,7 @@ class DeliveryStatus:
         """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
         if self._access_check.holds(origin, number):
             return "on hold until this node discovers the sending agent"
-        return self._mailboxes.handlers.location_of(origin, number)
+        return self._mailboxes.location_of(origin, number)
 
 
 def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:

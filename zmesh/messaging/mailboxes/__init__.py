@@ -5,7 +5,10 @@ callback that has read the frame, and becomes a task only if it suspends. Otherw
 batch waits in a bounded backlog. A message holds credit of its sender until it is handled, and a full mailbox either
 makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 
-- ``mailbox``: ``Mailbox``, which calls the handler, and the node's running handlers.
+- ``mailbox``: ``Mailbox``, which calls the handler.
+- ``table``: ``Mailboxes``, all mailboxes of a node, with the sweep for expired messages and stuck handlers.
+- ``running``: the node's suspended handlers, their deadlines and keepalives.
+- ``request_control``: a requester's CANCEL, CREDIT and WATCH records, and the loss of a requester.
 - ``backlog``: the queue of waiting messages, and its limits.
 - ``cycles``: the limit for handlers that send to themselves, which are exempt from backpressure.
 - ``deadlocks``: whether the handlers that wait at that limit can ever continue.

@@ -10,7 +10,8 @@ from msgspec import Struct, field
 
 from zmesh.errors import MailboxFull
 from zmesh.messaging.mailboxes.deadlocks import Receivers, WaitGraph
-from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 
 # This much may wait in one cycle. With large flow control windows, the limit is ``MIN_CYCLE_WINDOWS`` of them instead.

@@ -11,7 +11,8 @@ from msgspec import Struct
 
 from zmesh.base.interpreter.internals import awaited_futures, task_group_exit
 from zmesh.base.process.threads import SERVED
-from zmesh.messaging.mailboxes.mailbox import STUCK_S, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import STUCK_S
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 
 # This returns the agents that can make room for a waiting call. It returns none if the wait ends in any case.

@@ -13,7 +13,8 @@ from typing import Final
 
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.handlers import HandlerOwner
-from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
 from zmesh.messaging.runtime import NodeRuntime
@@ -57,7 +58,7 @@ class InterleavedDelivery:
             starts += 1
             batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
             work = InterleavedHandlers(None, batch=batch, owner=HandlerOwner(starter.node, 0))
-            handling = Mailbox.run_interleaved(messages, work, mailboxes, runtime.access.admitted)
+            handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
             work.task = starter.step(handling, starter.new_context(work.owner))
             number = work.message._number
             taken = number - first + 1

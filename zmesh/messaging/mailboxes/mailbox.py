@@ -12,30 +12,26 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
 from math import inf
 from typing import Any, Final
 
-from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import AgentMessage, MessageType, Overflow
-from zmesh.base.process.timers import TimerGroup, Timers
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.messaging.job_work import JOB_WORK, JobWork
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
-from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
+from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
 from zmesh.messaging.mailboxes.handlers import (
-    OWNER,
     AgentFailures,
     DeferredReply,
     DeferringHandler,
-    EagerStarter,
     FailureReporter,
     Handler,
     HandlerOwner,
@@ -51,19 +47,15 @@ from zmesh.messaging.mailboxes.handlers import (
 )
 from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
+from zmesh.messaging.mailboxes.running import RunningHandlers
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
-from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 
 logger = logging.getLogger("zmesh.handlers")
-CANCEL: Final = Kind.CANCEL
-CREDIT: Final = Kind.CREDIT
 QUERY: Final = MessageType.QUERY
-MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
 # After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
@@ -72,11 +64,6 @@ DEFAULT_LIMIT: Final = 10_000
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
 AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
-# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
-# check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
-UNKNOWN_S: Final = 5.0
-RECHECK_POLICY_S: Final = 0.25
-SWEEP_INTERVAL_S: Final = 0.1
 # An agent with queued messages is reported as stuck after this many seconds in which no handler has returned.
 STUCK_S: Final = 30.0
 
@@ -269,7 +256,7 @@ class Mailbox:
         count = batch.left
         self._starting_batch = batch
         self.position = batch.position
-        self._handlers.last_started = self
+        self._handlers.last_started_agent = self.agent_id
         begin = self._run
         if batch.reply_to is not None:
             begin = self._answer_job if batch.is_job_work else self._answer
@@ -308,7 +295,8 @@ class Mailbox:
     async def run_interleaved(
         messages: Iterator[ReceivedMessage],
         work: InterleavedHandlers,
-        mailboxes: Mailboxes,
+        mailboxes: Mapping[int, Mailbox],
+        handlers: RunningHandlers,
         admitted: Container[object],
     ) -> None:
         """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
@@ -321,7 +309,6 @@ class Mailbox:
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
-        handlers = mailboxes.handlers
         task, context = handlers.starter.current
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
         initial_context = context.copy()
@@ -341,8 +328,8 @@ class Mailbox:
             mailbox.delivered += 1
             mailbox._statistics.messages_delivered += 1
             mailbox._starting_batch = batch
-            handlers.last_started = work.mailbox = mailbox
-            work.owner.agent_id = mailbox.agent_id
+            work.mailbox = mailbox
+            handlers.last_started_agent = work.owner.agent_id = mailbox.agent_id
             batch.first = message._number
             batch.end = message._number + 1
             try:
@@ -880,17 +867,7 @@ class Mailbox:
         if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
 
-    # -- requests that were given up -----------------------------------------------------------------------------------
-
-    def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
-        among = self._handlers.waiting.among
-        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
-        for batch in batches:
-            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
-                self.failures.given_up(batch.deadline, batch.cancel(numbers))
-        for message in self.reader.unanswered.cancel(outbox, numbers):
-            self.failures.given_up(message._deadline)
+    # -- pausing, handing over and closing -----------------------------------------------------------------------------
 
     def return_queued(self, origin: Origin, first: int) -> None:
         """Return the waiting messages of queue groups, from number ``first`` on, to their publisher.
@@ -906,22 +883,6 @@ class Mailbox:
             if rest and rest[0]._group is not None:
                 messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
                 self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
-
-    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """Return the ``StreamState`` of request ``number`` if it is queued, or read but not answered, else None."""
-        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
-            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
-                return batch.stream_state_of(number)
-        return self.reader.unanswered.stream_state_of(outbox, number)
-
-    def abandon(self, outbox: Outbox, reason: str) -> None:
-        """Mark a lost peer's requests, so that they are dropped later. ``outbox`` identifies the peer."""
-        for batch in self.backlog:
-            if batch.reply_to is outbox:
-                batch.lost = reason
-        self.reader.unanswered.abandon(outbox)
-
-    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def make_multiplexed(self) -> None:
         """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
@@ -961,8 +922,8 @@ class Mailbox:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
         self.end_prefetch()
         self.closed = True
-        if self._handlers.last_started is self:
-            self._handlers.last_started = None
+        if self._handlers.last_started_agent == self.agent_id:
+            self._handlers.last_started_agent = None
         self.reader.fail_unfinished_durable()
         if self._starting_batch is not None:
             # A handler has closed its own agent in the middle of a batch. Report the rest of that batch as lost.
@@ -970,245 +931,6 @@ class Mailbox:
         for batch in self.backlog.close():
             self.backlog.return_credit(batch, self._reporter.closed(batch))
         self.reader.close()
-
-
-class RunningHandlers:
-    """Tracks the suspended handlers of a node, so that they can be looked up and cancelled.
-
-    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels a request
-    or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
-    """
-
-    def __init__(
-        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], timers: Timers
-    ) -> None:
-        self.starter = starter
-        self.timers = timers
-        self.clock = clock
-        self._mailboxes = mailboxes
-        self.waiting = WaitingBatches()
-        self.last_started: Mailbox | None = None
-        # Lookups are rare, so handlers are indexed lazily. A suspended handler stays in ``unindexed`` until a lookup
-        # moves it to ``_running``. Both dictionaries serve as ordered sets, which keeps simulations reproducible.
-        self.unindexed: dict[RunningHandler, None] = {}
-        self._running: dict[RunningHandler, None] = {}
-        # This maps a message's (origin, number) to its handler. If several agents are handling the same published
-        # message, only the last handler is listed.
-        self._by_message: dict[tuple[Origin | None, int], RunningHandler] = {}
-        # The requesters of these handlers want keepalives, which are PROGRESS records.
-        self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}
-        self.earliest_deadline = inf
-        self._earliest_progress = inf
-
-    def began(self, work: RunningHandler) -> None:
-        """Index a suspended handler by its message."""
-        message = work.message
-        self._running[work] = None
-        work.key = key = message._origin, message._number
-        self._by_message[key] = work
-        if message._stream_state is not None:
-            self.watch(work)
-
-    def wake_at(self, deadline: float) -> None:
-        self.earliest_deadline = deadline
-        self.timers.wake(TimerGroup.MESSAGES)
-
-    def _index_all(self) -> None:
-        for work in self.unindexed:
-            self.began(work)
-        self.unindexed.clear()
-
-    def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
-        """Remove a handler that has returned."""
-        self._running.pop(work, None)
-        self._by_message.pop(key, None)
-        if self.watched:
-            self.watched.pop(key, None)
-
-    def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
-        """The suspended handler of a message, if there is one."""
-        if self.unindexed:
-            self._index_all()
-        return self._by_message.get((origin, number))
-
-    def tasks(self) -> list[asyncio.Task[Any] | DeferredReply]:
-        """Return the tasks of the suspended handlers."""
-        return [work.task for work in (*self.unindexed, *self._running) if work.task is not None]
-
-    def open_among(self, origin: Origin, numbers: range) -> set[int]:
-        """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
-
-        Do not call this from a handler, because a handler is only tracked once it suspends.
-        """
-        self._index_all()
-        works = self._by_message
-        found = {number for number in numbers if (origin, number) in works} if works else set()
-        for _, waiting in self.waiting.among(origin, numbers):
-            found.update(waiting)
-        return found
-
-    def location_of(self, origin: Origin, number: int) -> str:
-        """Describe where a message is queued or being handled. Returns "" if the message is not on this node."""
-        if (work := self.find(origin, number)) is not None:
-            agent_id = work.message.to_agent
-            if agent_id not in self._mailboxes:
-                return f"being handled by agent {agent_id}, which is closed"
-            return f"being handled by agent {agent_id}"
-        if self.last_started is not None and self.last_started.is_starting(origin, number):
-            return f"next in line for the handler of agent {self.last_started.agent_id}"
-        for batch, _ in self.waiting.among(origin, range(number, number + 1)):
-            queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
-            return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
-        return ""
-
-    async def close(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Cancel all handlers except the one in the task ``sparing``, and wait for them to end.
-
-        A second call does not wait again for the handlers that the first call has cancelled.
-        """
-        self._index_all()
-        tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
-        self._running = {work: None for work in self._running if work.task is sparing}
-        deferred = [each for each in tasks if not isinstance(each, asyncio.Task)]
-        for reply in deferred:
-            reply.cancel()
-        await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
-        if deferred:
-            # Let the event loop run the callbacks of the replies that were just cancelled.
-            await asyncio.sleep(0)
-
-    # -- records about requests ----------------------------------------------------------------------------------------
-
-    def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
-        """Apply a peer's CANCEL, CREDIT or WATCH records to that peer's open requests.
-
-        Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
-        record is invalid.
-        """
-        numbers = record_group.correlations or []
-        kind = record_group.kind
-        if kind is CANCEL:
-            self._cancel(outbox, record_group.to_agent, numbers)
-            return 0
-        for number, payload in zip(numbers, record_group.payloads, strict=True):
-            stream_state = self._stream_state_of(outbox, record_group.to_agent, number)
-            if kind is CREDIT:
-                credit = decode_credit(payload)
-                if stream_state is not None:
-                    stream_state.granted(credit.items, credit.size)
-            else:
-                interval_s = max(decode_watch(payload) / 1000, MIN_PROGRESS_INTERVAL_S)
-                if stream_state is not None:
-                    stream_state.interval_s = interval_s
-                    self.watch(self.find(outbox.origin, number))
-        return 0
-
-    def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
-        """Cancel requests. A CANCEL record for a one-way message asks for a queue group's messages to be returned."""
-        mailbox = self._mailboxes.get(to_agent)
-        if mailbox is not None and (queued := [number for number in numbers if self._is_one_way(outbox, number)]):
-            mailbox.return_queued(outbox.origin, min(queued))
-            numbers = [number for number in numbers if number not in queued]
-        waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
-        if waiting and mailbox is not None:
-            mailbox.cancel(outbox, dict.fromkeys(waiting))
-
-    def _is_one_way(self, outbox: Outbox, number: int) -> bool:
-        """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
-        if (work := self.find(outbox.origin, number)) is not None:
-            return work.reply_to is None
-        return any(batch.reply_to is None for batch, _ in self.waiting.among(outbox.origin, range(number, number + 1)))
-
-    def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
-        """Return the stream state of an unanswered request, or None if there is no such request."""
-        work = self.find(outbox.origin, number)
-        if work is None:
-            mailbox = self._mailboxes.get(to_agent)
-            return mailbox.stream_state_of(outbox, number) if mailbox is not None else None
-        return work.message.open_stream_state()
-
-    def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
-        """Cancel a handler, unless it is already cancelled. Returns False if ``work`` is None."""
-        if work is not None and work.task is not None and not work.is_given_up:
-            work.is_given_up = True
-            work.reason = reason
-            work.message._is_cancelled = True
-            work.task.cancel()
-        return work is not None
-
-    def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
-        """Cancel the handlers of all requests from a lost peer. ``outbox`` identifies the peer.
-
-        If the peer reconnects, it receives ``reason`` as the error of each request. Pass an empty reason if the session
-        has ended permanently. No errors are sent in that case.
-        """
-        self._index_all()
-        for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
-            self._give_up(work, reason)
-            if not reason:
-                work.is_orphan = True
-        for mailbox in self._mailboxes.values():
-            mailbox.abandon(outbox, reason)
-
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
-        """Cancel the streaming handlers whose request fails ``is_allowed``. ``explain`` supplies the error message."""
-        self._index_all()
-        for work in list(self._by_message.values()):
-            message = work.message
-            if work.reply_to is None or message._stream_state is None or is_allowed(message):
-                continue
-            work.is_refused = True
-            self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
-
-    def stop(self, origin: Origin | None, number: int, reason: str) -> None:
-        """Cancel a message's suspended handler, if any. The requester gets ``reason`` as the error message."""
-        self._give_up(self.find(origin, number), reason)
-
-    # -- time ----------------------------------------------------------------------------------------------------------
-
-    def watch(self, work: RunningHandler | None) -> None:
-        """Start sending keepalives for a running handler, if its requester has asked for them."""
-        if work is None:
-            return
-        stream_state = work.message._stream_state
-        if stream_state is None or stream_state.interval_s == inf:
-            return
-        stream_state.progress_at = self.clock() + stream_state.interval_s
-        self.watched[work.message._origin, work.message._number] = work
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
-        self.timers.wake(TimerGroup.MESSAGES)
-
-    def handle_timeout(self, now: float) -> float:
-        """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
-        if now > self.earliest_deadline:
-            self._stop_late(now)
-        if now >= self._earliest_progress:
-            self._earliest_progress = inf
-            for work in self.watched.values():
-                self._send_progress_if_due(work, now)
-        return min(self.earliest_deadline, self._earliest_progress)
-
-    def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
-        stream_state = work.message._stream_state
-        outbox = work.reply_to
-        if stream_state is None or outbox is None or work.is_given_up:
-            return
-        if now >= stream_state.progress_at:
-            stream_state.progress_at = now + stream_state.interval_s
-            outbox.append_progress(work.message)
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
-
-    def _stop_late(self, now: float) -> None:
-        self.earliest_deadline = inf
-        self._index_all()
-        for work in list(self._by_message.values()):
-            deadline = work.message._deadline
-            if deadline is None or work.is_given_up:
-                continue
-            if deadline < now:
-                self._give_up(work)
-            elif deadline < self.earliest_deadline:
-                self.earliest_deadline = deadline
 
 
 class InterleavedHandlers(RunningHandler, kw_only=True):
@@ -1220,151 +942,3 @@ class InterleavedHandlers(RunningHandler, kw_only=True):
     owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
     # If no mailbox has accepted ``message``, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
-
-
-class Mailboxes(dict[int, Mailbox]):
-    """The mailboxes of this node, by agent id, and what they share: buffer space and the running handlers.
-
-    A periodic sweep drops expired messages and reports agents whose handlers are stuck. When the policy changes,
-    waiting messages are authorized again.
-    """
-
-    def __init__(self, runtime: NodeRuntime) -> None:
-        super().__init__()
-        self._runtime = runtime
-        self.buffered_bytes = BufferedBytes(runtime.window_bytes)
-        self.in_flight = BufferedBytes(runtime.window_bytes)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # After a policy change, every sender's permissions are checked again. ``_undecided`` holds the (node id, agent
-        # id) of each sender that still needs this check, or None for all senders. The next check runs at
-        # ``_recheck_at``.
-        self._recheck_at = self._recheck_until = inf
-        self._undecided: dict[tuple[str, int], None] | None = None
-        self._sweep_at = 0.0
-        self._stuck_agents: dict[int, None] = {}
-        runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
-        runtime.timers.add(self._sweep)
-
-    def of_current_handler(self) -> Mailbox | None:
-        """Return the mailbox whose handler is the caller, or has started the caller's task or thread."""
-        owner = OWNER.get()
-        if owner is None or owner.node is not self.handlers.starter.node:
-            return None
-        return self.get(owner.agent_id)
-
-    @contextmanager
-    def acting_for(self, agent_id: int) -> Iterator[None]:
-        """Treat the caller as a handler of this agent, because it is the loop that reads the agent's messages."""
-        token = OWNER.set(HandlerOwner(self.handlers.starter.node, agent_id))
-        try:
-            yield
-        finally:
-            OWNER.reset(token)
-
-    def _sweep(self, now: float) -> float:
-        """Drop expired messages, and report the agents that are stuck. Returns the time of the next sweep."""
-        if now < self._sweep_at:
-            return self._sweep_at
-        # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
-        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
-        incidents = self._runtime.incidents
-        stuck_before = self._stuck_agents
-        self._stuck_agents = {}
-        behind = [each for each in self.values() if each.backlog or (each.subscriber and each.is_subscriber_busy)]
-        for mailbox in behind:
-            agent_id = mailbox.agent_id
-            waited_s = mailbox.sweep(now)
-            if waited_s >= mailbox.stuck_after_s:
-                self._stuck_agents[agent_id] = None
-                reason = (
-                    f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
-                    f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
-                    "concurrency"
-                )
-                if mailbox.subscriber:
-                    reason = (
-                        f"{mailbox.subscriber} has not finished an event for {waited_s:.0f} s (events waiting: "
-                        f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
-                    )
-                incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
-        for agent_id in stuck_before:
-            if agent_id not in self._stuck_agents:
-                incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
-        return self._sweep_at if behind else inf
-
-    def open(
-        self,
-        agent_id: int,
-        handler: Handler | None,
-        concurrency: int,
-        limit: int,
-        overflow: Overflow,
-        *,
-        takes_views: bool = False,
-    ) -> Mailbox:
-        runtime = self._runtime
-        runtime.timers.wake()
-        mailbox = self[agent_id] = Mailbox(
-            agent_id,
-            handler,
-            self.handlers,
-            runtime.statistics,
-            runtime.losses,
-            concurrency,
-            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
-            runtime.clock,
-            runtime.tracing,
-            runtime.max_message_bytes,
-            takes_views=takes_views,
-        )
-        return mailbox
-
-    async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
-        for mailbox in self.values():
-            mailbox.pause()
-        await self.handlers.close(sparing)
-
-    def policy_changed(self) -> None:
-        """Apply a new access policy to the queued messages and the open streams."""
-        now = self._runtime.clock()
-        self._recheck_at = now
-        self._recheck_until = now + self._runtime.with_min_wait(UNKNOWN_S)
-        self._runtime.timers.wake()
-        self._undecided = None
-        self._apply_policy(now)
-
-    def _apply_policy(self, now: float) -> float:
-        """Apply the access policy to queued messages and open streams. Returns the time of the next check.
-
-        A sender cannot be checked until the registry lists it. If the sender is still missing after ``UNKNOWN_S``, its
-        streams are cancelled. Its queued messages are kept, because an authorized agent may send and then close.
-        """
-        if now < self._recheck_at:
-            return self._recheck_at
-        access = self._runtime.access
-        is_last = now >= self._recheck_until
-        senders_to_check = self._undecided
-        undecided: dict[tuple[str, int], None] = {}
-        self._recheck_at = inf
-        self._undecided = undecided
-
-        def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
-            node_id = message.sender_node or ""
-            to_agent = message.to_agent
-            if senders_to_check is not None and (node_id, message.from_agent) not in senders_to_check:
-                return True
-            if message.group is None and to_agent is not None:
-                verdict = access.may_send(node_id, message.from_agent, to_agent)
-            else:
-                verdict = access.may_publish(node_id, message.group, message.from_agent)
-            if verdict is None and not is_last:
-                undecided[node_id, message.from_agent] = None
-                self._recheck_at = now + RECHECK_POLICY_S
-            return if_unknown if verdict is None else verdict
-
-        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
-        for mailbox in self.values():
-            mailbox.end_prefetch()
-            mailbox.backlog.refuse(is_allowed)
-        return self._recheck_at

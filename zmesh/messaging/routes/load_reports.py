@@ -8,7 +8,7 @@ from math import inf
 from typing import Final, Protocol
 
 from zmesh.base.records import MAX_LOAD, MAX_LOADS
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import Loads
 

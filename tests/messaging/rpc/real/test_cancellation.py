@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.support.programs.requests_child import asking_child
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, link_of, read, until
-from zmesh.messaging.mailboxes.mailbox import RunningHandlers
+from zmesh.messaging.mailboxes.request_control import RequestControl
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
 
@@ -303,7 +303,7 @@ async def test_a_generator_has_the_deadline_of_its_requester(home: Path) -> None
 @pytest.mark.ablation
 @in_loop
 async def test_without_cancellation_the_handler_continues(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RunningHandlers, "deliver", lambda *_: 0)  # first: nodes register it when they start
+    monkeypatch.setattr(RequestControl, "deliver", lambda *_: 0)  # first: nodes register it when they start
     async with Mesh(home) as mesh:
         handler = Waiting()
         a, b = await mesh.pair()
@@ -325,7 +325,7 @@ async def test_an_answer_of_a_session_that_is_over_reaches_no_other_request(
 ) -> None:
     """The peer restarts its request numbers: what is still at work would answer another one of the same number."""
     if rule == "taken away":
-        monkeypatch.setattr(RunningHandlers, "requester_lost", lambda *_: None)
+        monkeypatch.setattr(RequestControl, "requester_lost", lambda *_: None)
     async with Mesh(home) as mesh:
         gates = {b"old": asyncio.Event(), b"new": asyncio.Event()}
 

@@ -12,7 +12,7 @@ from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
 from zmesh.messaging.groups.local_members import LocalMembers, group_of
 from zmesh.messaging.groups.unicast import UnicastChannel
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.topic_codec import (
     MAX_DESCRIPTION_LENGTH,

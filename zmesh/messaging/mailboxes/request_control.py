@@ -1,0 +1,114 @@
+"""Cancellation, stream credit and keepalives, on the node that has received the request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from zmesh.messaging.mailboxes.mailbox import (
+    Mailbox,
+)
+from zmesh.messaging.mailboxes.running import RunningHandlers
+from zmesh.messaging.outbox import Outbox, StreamState
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
+
+CANCEL: Final = Kind.CANCEL
+CREDIT: Final = Kind.CREDIT
+MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
+
+
+class RequestControl:
+    """Applies what a requester says about a request that it has already sent.
+
+    A requester can cancel its request (CANCEL), allow more items of a stream (CREDIT), or ask for keepalives (WATCH).
+    By then, the request is in one of three places: a handler is working on it, it waits in a backlog, or an
+    ``async for`` loop has read it without answering yet. Each method looks for the request in those places.
+    """
+
+    def __init__(self, mailboxes: Mapping[int, Mailbox], handlers: RunningHandlers) -> None:
+        self._mailboxes = mailboxes
+        self._handlers = handlers
+
+    def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
+        """Apply a peer's CANCEL, CREDIT or WATCH records to that peer's open requests.
+
+        Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
+        record is invalid.
+        """
+        numbers = record_group.correlations or []
+        kind = record_group.kind
+        if kind is CANCEL:
+            self._cancel(outbox, record_group.to_agent, numbers)
+            return 0
+        for number, payload in zip(numbers, record_group.payloads, strict=True):
+            stream_state = self._stream_state_of(outbox, record_group.to_agent, number)
+            if kind is CREDIT:
+                credit = decode_credit(payload)
+                if stream_state is not None:
+                    stream_state.granted(credit.items, credit.size)
+            else:
+                interval_s = max(decode_watch(payload) / 1000, MIN_PROGRESS_INTERVAL_S)
+                if stream_state is not None:
+                    stream_state.interval_s = interval_s
+                    self._handlers.watch(self._handlers.find(outbox.origin, number))
+        return 0
+
+    def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
+        """Cancel requests. A CANCEL record for a one-way message asks for a queue group's messages to be returned."""
+        mailbox = self._mailboxes.get(to_agent)
+        if mailbox is not None and (queued := [number for number in numbers if self._is_one_way(outbox, number)]):
+            mailbox.return_queued(outbox.origin, min(queued))
+            numbers = [number for number in numbers if number not in queued]
+        waiting = [
+            number for number in numbers if not self._handlers.give_up(self._handlers.find(outbox.origin, number))
+        ]
+        if waiting and mailbox is not None:
+            self._cancel_waiting(mailbox, outbox, dict.fromkeys(waiting))
+
+    def _cancel_waiting(self, mailbox: Mailbox, outbox: Outbox, numbers: dict[int, None]) -> None:
+        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
+        among = self._handlers.waiting.among
+        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
+        for batch in batches:
+            if batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
+                mailbox.failures.given_up(batch.deadline, batch.cancel(numbers))
+        for message in mailbox.reader.unanswered.cancel(outbox, numbers):
+            mailbox.failures.given_up(message._deadline)
+
+    def _is_one_way(self, outbox: Outbox, number: int) -> bool:
+        """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
+        if (work := self._handlers.find(outbox.origin, number)) is not None:
+            return work.reply_to is None
+        return any(
+            batch.reply_to is None
+            for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1))
+        )
+
+    def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
+        """Return the stream state of an unanswered request, or None if there is no such request."""
+        work = self._handlers.find(outbox.origin, number)
+        if work is not None:
+            return work.message.open_stream_state()
+        mailbox = self._mailboxes.get(to_agent)
+        if mailbox is None:
+            return None
+        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
+            if batch.reply_to is outbox and batch.agent_id == to_agent:
+                return batch.stream_state_of(number)
+        return mailbox.reader.unanswered.stream_state_of(outbox, number)
+
+    def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
+        """Cancel the handlers of all requests from a lost peer. ``outbox`` identifies the peer.
+
+        If the peer reconnects, it receives ``reason`` as the error of each request. Pass an empty reason if the session
+        has ended permanently. No errors are sent in that case.
+        """
+        for work in self._handlers.answering(outbox):
+            self._handlers.give_up(work, reason)
+            if not reason:
+                work.is_orphan = True
+        for mailbox in self._mailboxes.values():
+            for batch in mailbox.backlog:
+                if batch.reply_to is outbox:
+                    batch.lost = reason  # The mailbox drops these requests later.
+            mailbox.reader.unanswered.abandon(outbox)
