@@ -214,11 +214,11 @@ class DeliveryLog(Checker):
 
     def _holders(self, process: TreeProcess, missed: Missed) -> list[str]:
         tree = process.machine.trees.known(missed.origin, missed.incarnation)
-        told = [] if tree is None else [name for name, (end, _) in tree.heard.items() if end > missed.first]
+        told = [] if tree is None else [name for name, heard in tree.heard.items() if heard.position > missed.first]
         holders = []
         for name in told:
             other = self.world.hosts[name].process
-            if isinstance(other, TreeProcess) and process.machine.neighbours.takes(name):
+            if isinstance(other, TreeProcess) and process.machine.neighbours.is_open(name):
                 theirs = other.machine.trees.known(missed.origin, missed.incarnation)
                 if theirs is not None and theirs.oldest_held <= missed.first < theirs.expected:
                     holders.append(name)

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from zmesh.messaging.agent import Agent
     from zmesh.messaging.mailboxes.mailbox import Mailbox
 
+MAX_WRAPPERS = 100  # Without a limit, a wrapper that names itself would be unwrapped forever.
+
 
 class FunctionOrigin(NamedTuple):
     """Where a served function is defined."""
@@ -34,10 +36,10 @@ def origin_of(function: Any) -> FunctionOrigin:
 
 
 def layers_of(function: Any) -> Iterator[Any]:
-    """The function, and what it wraps: decorators, ``partial``, bound methods and objects that can be called."""
+    """Yield the function, and then what it wraps: through decorators, ``partial``, methods and callable objects."""
     if not callable(function):
         raise UsageError(f"{function!r:.100} is not a function")
-    for _ in range(100):  # a wrapper may name itself
+    for _ in range(MAX_WRAPPERS):
         yield function
         if hasattr(function, "__wrapped__"):
             function = function.__wrapped__
@@ -52,15 +54,20 @@ def layers_of(function: Any) -> Iterator[Any]:
 
 
 class Definitions:
-    """The code behind each agent of a node."""
+    """Remembers the code behind each agent of a node, to notice when a function is defined again.
+
+    Running a notebook's cell twice registers a second agent, while the first still serves the old code. Calls would
+    then alternate between the two versions, so the user gets a warning.
+    """
 
     def __init__(self, mailboxes: Mapping[int, Mailbox]) -> None:
         self._mailboxes = mailboxes
         self._latest_code: dict[FunctionOrigin, object] = {}
-        self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()  # names and code
+        # Maps an agent's mailbox to the names that it serves under, and to its function's code object.
+        self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()
 
     def note(self, function: object, agent: Agent) -> Agent:
-        """Warn if an earlier definition of a new agent's function has the same work, as when a cell runs again."""
+        """Record a new agent's function, and warn if an earlier definition is still served. Returns ``agent``."""
         *_, inner = layers_of(function)
         origin = origin_of(inner)
         code = getattr(inner, "__code__", None)

@@ -2,6 +2,12 @@
 
 A payload is that of ``zmesh.pack(value, Type)``, which names a class only if the publisher's own type allows several.
 So the publisher lists the classes of its type in a header, and the subscriber narrows its own type to them.
+
+For example, a publisher sends a ``Dog``, and a subscriber expects an ``Animal``. The payload has only the dog's fields,
+but the header is ``pets:Dog pets:Animal``. If the subscriber has loaded ``Dog``, it decodes the payload as one.
+
+A header has one *lineage* for each class of the publisher's type, separated by commas. A lineage is the name of a class
+followed by the names of its bases, separated by spaces. *Twins* are different classes that are encoded alike.
 """
 
 from __future__ import annotations
@@ -27,67 +33,130 @@ def _is_class(kind: graph.Type) -> TypeGuard[graph.Record]:
     return isinstance(kind, graph.Record) and kind.flavor is not graph.Flavor.TYPED_DICT
 
 
-def _fits(own: graph.Record, other: graph.Record) -> bool:
+def _could_be_read_as(own: graph.Record, other: graph.Record) -> bool:
+    """Whether the payload of an instance of ``own`` would also be valid for another class."""
     has_fields = own.is_array or all(field.key in own.keys for field in other.fields if field.is_required)
     return own is not other and has_fields and not own.contradicts(other)
 
 
 @lru_cache(CACHED_TYPES)
 def header_of(source: graph.Type | type, _module_count: int, sent: type | None = None) -> str:
-    """Return "" if no class of the type can be mistaken. An import may change that, so pass ``len(sys.modules)``."""
+    """Return the header for a publisher's type, or "" if none of its classes can be mistaken for another.
+
+    Args:
+        source: The type of the topic, or the class of the event.
+        _module_count: Pass ``len(sys.modules)``. It invalidates the cache after an import, which may add a twin.
+        sent: The class of the event. It is marked in the header if its payload is ambiguous.
+    """
     kind = source if isinstance(source, graph.Type) else classes.type_of(source)
-    outer = [] if kind is None else graph.all_types(kind, enters=lambda each: not isinstance(each, graph.Record))
-    records = list(filter(_is_class, outer))
-    ambiguous = [graph.generic_origin(own.cls) for own in records if any(_fits(own, other) for other in records)]
-    if not ambiguous and not any(len(classes.lineage(each.cls)) > 1 or classes.has_twin(each) for each in records):
+    if kind is None:
         return ""
-    marks = {classes.lineage(sent): f" {OWN_CLASS}"} if sent in ambiguous else {}
-    header = ",".join(" ".join(names) + marks.get(names, "") for names in (classes.lineage(r.cls) for r in records))
+    # Look into unions and containers, but not into the fields of a class.
+    outer_types = graph.all_types(kind, enters=lambda each: not isinstance(each, graph.Record))
+    records = list(filter(_is_class, outer_types))
+    ambiguous = [
+        graph.generic_origin(own.cls) for own in records if any(_could_be_read_as(own, other) for other in records)
+    ]
+    if not ambiguous and not any(map(_has_base_or_twin, records)):
+        return ""
+    entries = []
+    for record in records:
+        lineage = classes.lineage(record.cls)
+        if sent in ambiguous and lineage == classes.lineage(sent):
+            lineage = (*lineage, OWN_CLASS)
+        entries.append(" ".join(lineage))
+    header = ",".join(entries)
     return header if len(header) <= MAX_HEADER_CHARS else ""
 
 
+def _has_base_or_twin(record: graph.Record) -> bool:
+    return len(classes.lineage(record.cls)) > 1 or classes.has_twin(record)
+
+
 def _narrowed(kind: graph.Type, lineages: list[list[str]]) -> Any:
-    """Return the annotation with the publisher's classes in place of their bases and of classes with their fields."""
+    """Return the annotation of a subscriber's type, with the publisher's classes in place of their bases and twins."""
     if isinstance(kind, graph.Named):
         return _narrowed(kind.inner, lineages)
-    if (origin := get_origin(kind.annotation)) in (list, tuple, set, frozenset, dict) and get_args(kind.annotation):
-        parts = (each if each is ... else _narrowed(resolve(each), lineages) for each in get_args(kind.annotation))
-        return origin[tuple(parts)]
+    container = get_origin(kind.annotation)
+    if container in (list, tuple, set, frozenset, dict) and get_args(kind.annotation):
+        arguments = []
+        for argument in get_args(kind.annotation):
+            # The ellipsis of ``tuple[int, ...]`` is no type.
+            arguments.append(argument if argument is ... else _narrowed(resolve(argument), lineages))
+        return container[tuple(arguments)]
     members = kind.leaves if isinstance(kind, graph.Alternatives) else [kind]
     # A member with metadata is left as it is, so that its constraints still apply.
-    plain = [each for each in members if get_origin(each.annotation) is not Annotated]
-    records = {each: each.core for each in plain if _is_class(each.core)}
-    chosen: list[Any] = []
+    unconstrained = [member for member in members if get_origin(member.annotation) is not Annotated]
+    records = {member: member.core for member in unconstrained if _is_class(member.core)}
+    annotations, replaced = _publishers_classes(records, lineages)
+    for member in members:
+        if member in replaced:
+            continue
+        if member is kind or member in records:
+            annotations.append(member.annotation)
+        else:
+            annotations.append(_narrowed(member, lineages))
+    return Union[*annotations]
+
+
+def _publishers_classes(
+    records: dict[graph.Type, graph.Record], lineages: list[list[str]]
+) -> tuple[list[Any], set[graph.Type]]:
+    """Find the most specific class of each lineage that this process has loaded.
+
+    ``records`` maps the members of the subscriber's union to their classes. Returns the annotations of the classes that
+    were found, and the members that they replace.
+    """
+    annotations = []
     replaced = set()
     for lineage in lineages:
-        for member in [each for each in records if classes.full_name(records[each].cls) in lineage] or records:
+        named_members = [member for member, record in records.items() if classes.full_name(record.cls) in lineage]
+        # If the lineage names no member, the publisher may have the same class in another module, so try them all.
+        for member in named_members or records:
             found = classes.nearest_loaded(records[member].cls, lineage)
-            if found and (own := classes.record_of(found[0], records[member])):
-                chosen.append(own.annotation)
-                replaced |= {member, *(each for each in records if classes.are_twins(records[each], own))}
-    rest = [each for each in members if each not in replaced]
-    rest = [each.annotation if each is kind or each in records else _narrowed(each, lineages) for each in rest]
-    return Union[*chosen, *rest]
+            if found is None:
+                continue
+            loaded_class, _ = found
+            loaded = classes.record_of(loaded_class, records[member])
+            if loaded is not None:
+                annotations.append(loaded.annotation)
+                replaced.add(member)
+                replaced.update(other for other, record in records.items() if classes.are_twins(record, loaded))
+    return annotations, replaced
 
 
 @lru_cache(CACHED_TYPES)
 def _readers(reader: Reader, header: str, _module_count: int) -> tuple[Reader, Reader]:
-    """The narrowed reader and the subscriber's own. Neither takes one class of the header for another."""
-    lineages = [names.split() for names in header.split(",")]
-    sent = next((names for names in lineages if OWN_CLASS in names), [])
-    members = reader.type.core.leaves if isinstance(reader.type.core, graph.Alternatives) else [reader.type]
-    possible = [m for m in members if not (_is_class(m.core) and classes.is_other_member(m.core.cls, sent, lineages))]
+    """Return a reader for the narrowed type, and one for the subscriber's own type as a fallback.
+
+    Both leave out the classes that the header rules out. Raises ``Mismatch`` if no class remains.
+    """
+    lineages = [entry.split() for entry in header.split(",")]
+    sent_lineage = next((lineage for lineage in lineages if OWN_CLASS in lineage), [])
+    kind = reader.type
+    members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
+    possible = [
+        member
+        for member in members
+        if not (_is_class(member.core) and classes.is_other_member(member.core.cls, sent_lineage, lineages))
+    ]
     if not possible:
-        raise Mismatch("", f"it is an instance of {sent[0]!r:.200}")
-    kind = reader.type if len(possible) == len(members) else resolve(Union[*(each.annotation for each in possible)])
-    own = Reader(kind, lineages)
-    with suppress(*UNREADABLE):
-        return Reader(resolve(_narrowed(kind, lineages)), lineages), own
-    return own, own
+        raise Mismatch("", f"it is an instance of {sent_lineage[0]!r:.200}")
+    if len(possible) < len(members):
+        kind = resolve(Union[*(member.annotation for member in possible)])
+    fallback = Reader(kind, lineages)
+    try:
+        narrowed = Reader(resolve(_narrowed(kind, lineages)), lineages)
+    except UNREADABLE:
+        narrowed = fallback
+    return narrowed, fallback
 
 
 def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> Any:
-    """Warns if the payload fits several members of a union, and nothing says which one it is. Raises ``Mismatch``."""
+    """Decode an event for a subscriber. Raises ``Mismatch`` if the event does not fit the subscriber's type.
+
+    Warns if the payload fits several members of a union, and nothing says which one it is.
+    """
     if header:
         narrowed, reader = _readers(reader, header, len(sys.modules))
         # A payload that does not fit the class in the header may still fit the subscriber's own type.
@@ -97,7 +166,7 @@ def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> 
         try:
             return reader.quickly(payload)
         except UNREADABLE:
-            pass
+            pass  # The slower decoder below either succeeds, or explains the mismatch.
     value = decode_payload(payload, encoding, reader)
     if reader.twins and not wire.may_contain(payload, wire.CLASS_MARK):
         warn_of_guesses(reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")

@@ -27,7 +27,7 @@ from zmesh.messaging.runtime import NodeRuntime
 
 STALLED_S: Final = 1.0  # If a work item takes longer than this, the items behind it may be reassigned.
 SILENCE_CHECKS: Final = 10  # Handlers are checked this many times per silence timeout.
-MAX_CHECK_INTERVAL_S: Final = 10.0  # the longest interval between those checks
+MAX_CHECK_INTERVAL_S: Final = 10.0  # Those checks are at most this far apart.
 MAX_CACHED_ORIGINS: Final = 4096
 STEPS_PER_TICK: Final = 64  # After this many deliveries or outcomes, let the event loop serve sockets and timers.
 
@@ -47,22 +47,25 @@ def _as_outbox(sink: OutcomeSink) -> Outbox:
 
 
 class DispatchedSpan(Struct, eq=False):
-    """The messages of a span on their way through their agent's handler, one after the other."""
+    """A span of consecutive messages, which its agent's handler gets one after the other.
+
+    ``last``, ``counted``, ``next`` and ``reported`` are message numbers in the span's sequence.
+    """
 
     span: ReceivedSpan
-    last: int  # the last message that the handler may be given
+    last: int  # The handler gets no message after this one.
     stored: StoredSpan
-    attempt: int  # the attempt number of the first message
-    counted: int  # the last message whose attempt is counted
-    opened: list[bytes] | None = None  # the decrypted payloads of sealed messages
-    next: int = 0  # the first message that has not ended
-    reported: int = 0  # the value of ``next`` that the state machine last saw
-    error: str | None = None  # what the handler raised at ``next``
-    is_busy: bool = False  # the handler works on ``next``
+    attempt: int  # The first message is on this attempt.
+    counted: int  # Attempts have been counted up to this message.
+    opened: list[bytes] | None = None  # Sealed messages have their decrypted payloads here.
+    next: int = 0  # All messages before this one have been handled.
+    reported: int = 0  # ``next`` had this value when the state machine was last told.
+    error: str | None = None  # The message ``next`` has failed with this error.
+    is_busy: bool = False  # The handler is working on ``next``.
     origin: Origin | None = None
-    began_at: float = 0.0  # when the mailbox got the span, or the handler began with ``next``
-    seen_at: float = 0.0  # when the handler began with ``next``, or last reported progress
-    is_over: bool = False  # the handler gets no more of this span
+    began_at: float = 0.0  # At this time, the mailbox got the span, or the handler began with ``next``.
+    seen_at: float = 0.0  # At this time, the handler began with ``next``, or last reported progress.
+    is_over: bool = False  # The handler gets no more messages of this span.
 
     def __post_init__(self) -> None:
         self.next = self.reported = self.span.first
@@ -78,17 +81,17 @@ class DispatchedSpan(Struct, eq=False):
         senders = stored.senders
         headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
-        for at in range(skipped, skipped + 1 + self.last - span.first):
+        for index in range(skipped, skipped + 1 + self.last - span.first):
             if self.is_busy or self.is_over or self.error is not None:
                 return
-            if span.expires_at is not None and at > skipped and span.expires_at <= clock():
+            if span.expires_at is not None and index > skipped and span.expires_at <= clock():
                 return
             self.is_busy = True
             self.began_at = self.seen_at = clock()
             yield ReceivedMessage(
-                senders[at],
+                senders[index],
                 stored.to_agent,
-                payloads[at],
+                payloads[index],
                 message_type,
                 stored.timestamp_ms,
                 0,
@@ -115,23 +118,29 @@ class InboxDispatcher:
         on_progress: Callable[[DispatchedSpan], None],
         silence_s: float,
     ) -> None:
-        """``on_progress`` is called with a span when a mailbox gets it, and whenever some of its messages have ended.
+        """Create the dispatcher.
 
-        A handler that shows no sign of work for ``silence_s`` is cancelled.
+        ``on_progress`` is called with a span when a mailbox gets it, and whenever some of its messages have ended. A
+        handler that reports no progress for ``silence_s`` is cancelled.
         """
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._on_progress = on_progress
         self._silence_s = silence_s
-        self._in_flight: dict[int, DispatchedSpan] = {}  # by delivery id
+        # Maps a delivery id to its span.
+        self._in_flight: dict[int, DispatchedSpan] = {}
         self._next_id = 1
         self._credit = NoCredit()
-        self._origins: dict[tuple[str, str], Origin] = {}  # by node and group
+        # Caches an ``Origin`` for each (sender node, group).
+        self._origins: dict[tuple[str, str], Origin] = {}
         self._to_deliver: deque[DispatchedSpan] = deque()
-        self._to_report: dict[int, DispatchedSpan] = {}  # spans that ``on_progress`` has yet to get
+        # These deliveries have yet to be passed to ``on_progress``.
+        self._to_report: dict[int, DispatchedSpan] = {}
         self._is_scheduled = False
-        self._check_at = 0.0  # when to check for silent handlers again
-        self.closed = None  # this sink always takes outcomes
+        # The next check for silent handlers is due at this time.
+        self._check_at = 0.0
+        # Unlike a link, this sink always accepts outcomes.
+        self.closed = None
         self._sink = _as_outbox(self)
 
     def dispatch(self, dispatched: DispatchedSpan) -> None:
@@ -155,18 +164,20 @@ class InboxDispatcher:
         origin = self._origins.get((stored.sender_node, stored.group))
         if origin is None:
             if len(self._origins) >= MAX_CACHED_ORIGINS:
-                self._origins.clear()  # most are probably names of groups
+                # Most entries are probably those of groups, whose number has no limit.
+                self._origins.clear()
             origin = Origin(stored.sender_node, "", stored.group or None, on_progress=self._record_activity)
             self._origins[stored.sender_node, stored.group] = origin
         dispatched.origin = origin
         dispatched.began_at = self._runtime.clock()
         messages = dispatched.messages(origin, delivery_id, self._runtime.clock)
         # The batch counts as one message, because further messages follow only if the handler returns at once.
-        mailbox.deliver(Batch(messages, 1, self._credit, self._sink, 0, None, is_durable=True))
+        batch = Batch(messages, 1, self._credit, reply_to=self._sink, credit_bytes=0, deadline=None, is_durable=True)
+        mailbox.deliver(batch)
         self._to_report[delivery_id] = dispatched
 
     def unfinished(self) -> list[DispatchedSpan]:
-        """The spans that mailboxes or handlers have."""
+        """Return the spans that are waiting in a mailbox or being handled."""
         return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
 
     def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
@@ -250,7 +261,8 @@ class InboxDispatcher:
                     if has_outcome and not dispatched.is_busy:
                         dispatched.is_over = True
                         del self._in_flight[delivery_id]
-                        beyond_first = dispatched.next - dispatched.span.first - 1  # the mailbox has counted the first
+                        # The mailbox has counted only the first message.
+                        beyond_first = dispatched.next - dispatched.span.first - 1
                         self._runtime.statistics.messages_delivered += max(0, beyond_first)
                     self._on_progress(dispatched)
                 elif self._to_deliver:

@@ -42,7 +42,11 @@ class QueueHeir(NamedTuple):
     # unless they match the pattern of the successor.
     until_ms: int = 0
     successor: str = ""
-    members: tuple[int, ...] = ()  # the agents that take work now
+    members: tuple[int, ...] = ()  # These agents take work now.
+
+    def without_members(self) -> QueueHeir:
+        """Return only what decides which events the group gets."""
+        return self._replace(members=())
 
 
 def heir_of(heirs: Iterable[QueueHeir], topic: str, published_ms: int) -> QueueHeir | None:
@@ -73,7 +77,8 @@ def address_of(encoded: str) -> int:
     return int.from_bytes(blake2b(encoded.encode(), digest_size=7).digest())
 
 
-HELD: Final = address_of("")  # the address of the copies that ``HeldEvents`` keeps
+# The copies that ``HeldEvents`` keeps are stored under this address.
+HELD: Final = address_of("")
 
 
 def is_queue(encoded: str) -> bool:

@@ -91,7 +91,8 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.topics")
 
 INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
-RETRY_S: Final = 5.0  # the interval between attempts to open the journal
+# The interval between attempts to open the journal.
+RETRY_S: Final = 5.0
 # The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
 FULL_S: Final = 5.0
 REMAINING: Final = (
@@ -110,7 +111,8 @@ class MemberCopy(NamedTuple):
 
     to_agent: int
     ttl_ms: int = 0
-    target: str = ""  # the encoded queue, if any of its members may have the copy
+    # If any member of a queue may handle the copy, this is the encoded queue.
+    target: str = ""
 
 
 class DurableMessages:
@@ -121,7 +123,8 @@ class DurableMessages:
     two, and applies backpressure: batches wait here, and hold their link's credit, while the inbox is full.
     """
 
-    locator: AgentLocator  # set by the owner of the agents, which is created after this object and before ``start``
+    # ``AgentManager`` sets this. It is created after this object, but before ``start``.
+    locator: AgentLocator
 
     def __init__(
         self,
@@ -138,10 +141,10 @@ class DurableMessages:
         silence_s: float,
         takeover_s: float,
     ) -> None:
-        """``storage`` is None for a node without a disk.
+        """Create the service, without opening the journal. ``storage`` is None for a node without a disk.
 
-        ``silence_s`` is how long a handler may show no sign of work, ``takeover_s`` how long a silent node keeps work
-        that any of several agents may do.
+        A handler is cancelled if it reports no progress for ``silence_s``. A node that is silent for ``takeover_s``
+        loses the work that other agents can do.
         """
         self._runtime = runtime = plane.runtime
         self._dispatcher = plane.dispatcher
@@ -155,7 +158,7 @@ class DurableMessages:
         self._copies: LetterCopies | None = None  # Only a permanent machine has them.
         self._recovery: KeptRecovery | None = None  # Only a permanent machine has one.
         self._bookmarks: BookmarkExchange | None = None
-        self._logged_counts = [0, 0, 0]  # of ``REMAINING``
+        self._logged_counts = (0, 0, 0)  # ``REMAINING`` was last logged with these numbers.
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
@@ -168,13 +171,15 @@ class DurableMessages:
         self.inbox: DurableInbox | None = None
         self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
         self._expiries: StoredExpiries | None = None
-        self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
+        # If batches have arrived but the journal cannot be opened, this says why.
+        self._open_error = ""
         self._opening = asyncio.Lock()
         self._is_closed = False
-        self._agents: dict[int, None] = {}  # this node's agents
+        # These local agents are ready for messages.
+        self._agents: dict[int, None] = {}
         self._pending = PendingBatches()
-        self._full_at = 0.0  # when a batch last found the inbox full
-        self._is_taking_pending = False  # whether ``_take_pending`` runs in the next tick
+        self._full_at = 0.0  # A batch last found the inbox full at this time.
+        self._is_taking_pending = False  # ``_take_pending`` is scheduled for the next tick.
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
 
@@ -238,8 +243,9 @@ class DurableMessages:
             inbox.serve(agent_id, is_present=True)
         outbox.start()
         if on_ephemeral:
-            parts = self._runtime, self._registry, self._peers, self._signer
-            self._forwarder = Forwarder(*parts, outbox, self.locator, self._link_to)
+            self._forwarder = Forwarder(
+                self._runtime, self._registry, self._peers, self._signer, outbox, self.locator, self._link_to
+            )
             outbox.divert = self._forwarder.take
         self._take_pending()
         return outbox, inbox
@@ -321,12 +327,14 @@ class DurableMessages:
         if self.outbox is None or self.inbox is None or (reporter := self.inbox.reporter) is None:
             return
         received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
-        counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
+        undelivered = self.outbox.count_unstored()
+        unhandled = sum(len(span.senders) - span.ended_behind for span in received)
+        dead_letters = 0
         with suppress(JournalError):
-            messages = [letter.message for letter in await self.inbox.written_dead_letters()]
-            counts[2] = len(
-                [each for each in messages if not reporter.is_at_sender(each.journal_id, key_of_entry(each))]
-            )
+            for letter in await self.inbox.written_dead_letters():
+                if not reporter.is_at_sender(letter.message.journal_id, key_of_entry(letter.message)):
+                    dead_letters += 1
+        counts = undelivered, unhandled, dead_letters
         if counts != self._logged_counts:
             self._logged_counts = counts
             if any(counts):
@@ -338,7 +346,7 @@ class DurableMessages:
         return not (received.is_reassignable or self._is_kept(received))
 
     def _is_kept(self, received: StoredSpan) -> bool:
-        """A sender's copy of a sealed message does not count, because only this machine can decrypt it."""
+        """Whether the sender has a usable copy. That of a sealed message is not, as only this machine can read it."""
         return received.message_type < SEALED and self.locator.keeps_copies(received.from_node, self._runtime.node_id)
 
     def _log_absent_senders(self, inbox: DurableInbox) -> None:
@@ -371,7 +379,8 @@ class DurableMessages:
         if self._expiries is not None:
             await self._expiries.correct()
         if self.inbox is not None:
-            await asyncio.sleep(0)  # let handlers that were just stopped, or have just returned, report that
+            # Let the handlers that were just stopped, or have just returned, report that.
+            await asyncio.sleep(0)
             self.inbox.flush()
         if self.outbox is not None:
             self.outbox.flush()
@@ -387,7 +396,7 @@ class DurableMessages:
     # -- messages to groups --------------------------------------------------------------------------------------------
 
     def check_room(self, size: int) -> None:
-        """Raises ``JournalError`` if ``size`` bytes cannot be stored now, and ``NotJoined`` if the node has left."""
+        """Raise ``JournalError`` if ``size`` bytes cannot be stored now, and ``NotJoined`` if the node has left."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         self.outbox.check_room(size)
@@ -507,21 +516,26 @@ class DurableMessages:
         batches = [decode_durable_batch(payload) for payload in record_group.payloads]
         for batch in batches:
             release = partial(credit_window.release, credit_bytes)
-            if batch.recalled is not None:
+            is_forwarded = batch.recalled is not None
+            if is_forwarded:
                 self._runtime.tasks.spawn(self._store_forwarded(outbox, batch, release))
             else:
                 self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
         return len(batches)
 
     async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
+        """Process a batch of forwarding: an ephemeral sender's, or this node's own spans that its server returns."""
         with suppress(JournalError, NotJoined):  # The batch is declined.
             await self._open()
         self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
         try:
             if self._forwarder and self._journal and batch.journal_id == self._journal.journal_id:
                 self._forwarder.receive_copies(link.origin.node_id, batch)
+            elif self._is_closed or self._forwarder:
+                # A node that is leaving, or is ephemeral itself, declines the batch.
+                await self._server.store(link, batch, None)
             else:
-                await self._server.store(link, batch, None if self._is_closed or self._forwarder else self.outbox)
+                await self._server.store(link, batch, self.outbox)
         finally:
             release()
 
@@ -562,7 +576,8 @@ class DurableMessages:
         """Pass an ack between the outbox and the inbox of this node."""
         if self.outbox is None or self.inbox is None:
             return
-        if ack.assignments or ack.reclaimed:  # only an outbox sends these
+        # Only an outbox sends these two fields.
+        if ack.assignments or ack.reclaimed:
             self.inbox.receive_ack(self._runtime.node_id, ack)
         else:
             self.outbox.receive_ack(self._runtime.node_id, ack)
@@ -691,13 +706,13 @@ class DurableMessages:
             and outbox.state_of(message_id) is None
             and await outbox.backlogs.holds(message_id)
         ):
-            return _waits_at_sender(is_out=False)
+            return waits_at_sender(is_out=False)
         state = outbox.state_of(message_id)
         if state is not None and state is not MessageState.DELIVERED:
-            return _waits_at_sender(is_out=state is MessageState.SENT)
+            return waits_at_sender(is_out=state is MessageState.SENT)
         found = inbox.spans.find(message_id)
         if found is not None:
-            return _waits_at_receiver(*found)
+            return waits_at_receiver(*found)
         if state is not None:
             return report_with(state, "delivered to the agent's node; this journal keeps a copy until it is handled")
         past = self._report_ended(inbox, message_id)  # Do this before awaiting, while no more messages can end.
@@ -706,14 +721,17 @@ class DurableMessages:
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return (
-            _dead_letter_of(self._listed(letters), message_id)
+            dead_letter_report(self._listed(letters), message_id)
             or past
             or self._report_store_error(message_id, store_error)
         )
 
     def _report_store_error(self, message_id: str, store_error: str) -> MessageReport | None:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
-        if not store_error or not is_durable_id(message_id) or int(message_id.split(":")[1], 16) not in self._agents:
+        if not store_error or not is_durable_id(message_id):
+            return None
+        _, to_agent, *_ = message_id.split(":")
+        if int(to_agent, 16) not in self._agents:
             return None
         return report_with(
             MessageState.SENT, f"messages for this agent cannot be stored on this node right now: {store_error}"
@@ -764,8 +782,8 @@ class PendingBatch(NamedTuple):
 
     node_id: str
     batch: DurableBatch
-    release: Callable[[], None]  # returns the batch's credit to its sender
-    session: object  # the session over which the batch arrived
+    release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
+    session: object  # The batch arrived over this session.
 
 
 class PendingBatches:
@@ -971,12 +989,13 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
     journal = Journal(path, MESSAGES_FILE)
     try:
         if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
-            return _waits_at_sender(is_out=False)
+            return waits_at_sender(is_out=False)
         inbox = InboxTable(journal)
         for span in inbox.load_now():
             if message_id in (ids := span.ids()):
-                return _waits_at_receiver(span.to_agent, span.attempts.get(span.first + ids.index(message_id), 0))
-        return _dead_letter_of(wait_for(inbox.dead_letters), message_id)
+                number = span.first + ids.index(message_id)
+                return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
+        return dead_letter_report(wait_for(inbox.dead_letters), message_id)
     finally:
         journal.close()
 
@@ -1004,13 +1023,13 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
 # -- reports about messages, for ``why`` -------------------------------------------------------------------------------
 
 
-def _waits_at_sender(*, is_out: bool) -> MessageReport:
+def waits_at_sender(*, is_out: bool) -> MessageReport:
     if is_out:
         return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
     return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
 
 
-def _waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
+def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
     progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
     return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
 
@@ -1021,7 +1040,7 @@ def _handled_or_passed_on(handled_by: int) -> MessageReport:
     return report_with(MessageState.DELIVERED, "stored on this node, then reassigned to another agent")
 
 
-def _dead_letter_of(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
+def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
     for letter in letters:
         if letter.message.message_id == message_id:
             detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"

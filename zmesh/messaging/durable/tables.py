@@ -30,7 +30,8 @@ T = TypeVar("T")
 K = TypeVar("K", bound=tuple[object, ...])
 NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
-MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
+# A row number is a positive 64-bit integer, which leaves room for 1,048,575 sequences.
+MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1
 RECYCLED_IDS: Final = 256  # Once all ids of sequences are taken, one blocking commit frees this many.
 MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
@@ -39,7 +40,7 @@ SCANNED_ROWS: Final = 1024
 MAX_ROW: Final = (1 << 63) - 1
 UNCHECKED: Final = (1 << 64) - 1
 SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
-_CHECKSUM_BYTES: Final = 4
+CHECKSUM_BYTES: Final = 4
 
 
 class MessageJournal(Protocol):
@@ -78,44 +79,43 @@ class MessageJournal(Protocol):
 class StoredSpan(Struct):
     """Consecutive messages of one sequence that were sent or received together. They share one row.
 
-    ``message_id`` is that of the first message; the other ids count upwards from it. ``expires_ms`` is by this
-    machine's clock, 0 for never. ``payloads`` is None if they must be read from the journal.
-
-    ``follows`` applies to the inbox. The span is stored only if its sequence currently ends at this number. It is 0 for
-    an empty sequence, and ``UNCHECKED`` to skip the check.
+    A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is the part of it from
+    number ``first`` to ``last``. Storing, sending and deleting a span costs little more than a single message.
     """
 
     to_agent: int
     priority: int
     first: int
     last: int
-    senders: list[int]  # the agent that sent each message
+    senders: list[int]  # The list has the sending agent of each message.
     message_type: int
-    message_id: str
+    message_id: str  # The first message has this id, and the other ids count upwards from it.
     timestamp_ms: int
-    expires_ms: int
-    payloads: list[bytes] | None
+    expires_ms: int  # The time is by this machine's wall clock. With 0, the messages never expire.
+    payloads: list[bytes] | None  # None means that the payloads must be read from the journal.
     payload_bytes: int
-    from_node: str = ""  # the node that sent the span (inbox only)
-    journal_id: bytes = b""  # the id of the sender's journal
+    # In the inbox, these identify the node that sent the span, and its journal.
+    from_node: str = ""
+    journal_id: bytes = b""
+    # The inbox stores the span only if its sequence currently ends at this number, which is 0 for an empty sequence.
     follows: int = UNCHECKED
     row: int = 0
-    attempts: dict[int, int] = {}  # the attempt counts, by message number
-    group: str = ""  # the group to which the messages were published
+    attempts: dict[int, int] = {}  # Maps a message's number to its count of delivery attempts.
+    group: str = ""  # The messages were published to this group, if any.
     is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span (inbox only).
     payload_checksum: int = 0
-    ended_behind: int = 0  # messages that have ended although an earlier one has not
-    trace: dict[str, str] | None = None  # Trace headers. A traced message is a span by itself.
-    producer_id: int = UNKNOWN  # the sender's process that numbered the messages
-    oldest: int = 0  # the sequence's lowest number that the sender still had when this span was stored
-    target: str = ""  # a work item's capability or queue, from ``encode_target``
-    node: str = ""  # the agent's node, for work items and kept messages in the outbox, and for unsent dead letters
-    origin: str = ""  # the original sender's node, if another node has taken the work over
-    earlier_attempts: int = 0  # the attempts at other agents, if the span is a single message
+    ended_behind: int = 0  # This many messages have ended although an earlier one has not.
+    trace: dict[str, str] | None = None  # A traced message is a span by itself, with these headers.
+    producer_id: int = UNKNOWN  # This process of the sender numbered the messages.
+    oldest: int = 0  # When the span was stored, the sender had no messages of the sequence below this number.
+    target: str = ""  # A work item has its capability or queue here, from ``encode_target``.
+    node: str = ""  # Work items and kept messages in the outbox, and unsent dead letters, name the agent's node.
+    origin: str = ""  # If another node has taken the work over, this names the original sender's node.
+    earlier_attempts: int = 0  # A span of a single message has had this many attempts at other agents.
     is_poison_candidate: bool = False  # A node was lost while it had these messages.
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
-    expires_at: float | None = None  # ``expires_ms`` on the lease clock (see ``expiry.py``; not stored)
+    expires_at: float | None = None  # ``expiry.py`` converts ``expires_ms`` to the lease clock (not stored).
 
     @property
     def sender_node(self) -> str:
@@ -183,7 +183,9 @@ def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str
         return iter((first_id,))
     prefix, _, text = first_id.rpartition(":")
     first = int(text, 16)
-    return map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(first + skipped, first + count))
+    # ``map`` with a %-template makes the ids without a Python call for each message.
+    template = prefix.replace("%", "%%") + ":%x"
+    return map(template.__mod__, range(first + skipped, first + count))
 
 
 class SpanTable:
@@ -227,7 +229,7 @@ class OutboxTable(SpanTable):
     """
 
     def __init__(self, journal: MessageJournal, wall_ms: int = 0, max_sequences: int = MAX_SEQUENCES) -> None:
-        """All sequences continue after ``wall_ms``, the present time.
+        """Open the table. The numbers of all sequences continue after ``wall_ms``, the present time.
 
         A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
         beyond them, so that nothing needs new numbers, and receivers without producer ids see no false duplicates.
@@ -254,7 +256,8 @@ class OutboxTable(SpanTable):
 
     def heads(self, sequence: tuple[int, int], after: int, limit: int, done: Done[list[StoredSpan]]) -> None:
         """Read up to ``limit`` spans of a sequence that end after this number, in order and without payloads."""
-        base = self._table.ids_of([_OUTBOX_KEY.pack(*sequence)])[0] << NUMBER_BITS
+        (sequence_id,) = self._table.ids_of([_OUTBOX_KEY.pack(*sequence)])
+        base = sequence_id << NUMBER_BITS
         self.journal.submit(partial(self._table.load, after=base | after, last=base | MAX_NUMBER, limit=limit), done)
 
     def renumber(self, spans: Mapping[int, StoredSpan], done: Done[None]) -> None:
@@ -384,7 +387,8 @@ class DeadLetter(NamedTuple):
     @property
     def message_type(self) -> MessageType:
         """The type with which it was sent."""
-        return MessageType(self.message.message_type % len(MessageType))  # sealed messages have higher numbers
+        # Sealed messages have an offset added to their type.
+        return MessageType(self.message.message_type % len(MessageType))
 
     @property
     def encoding(self) -> Encoding:
@@ -517,7 +521,8 @@ class InboxTable(SpanTable):
 
     def purge(self, letters: Iterable[int] | None, done: Done[int] | None = None) -> None:
         """Delete these dead letters, or all for None. ``done`` gets the number of deleted ones."""
-        if letters is None:  # emptying a table does not rewrite its pages
+        # Emptying a table does not rewrite its pages, so it needs no special handling on a full disk.
+        if letters is None:
             self.journal.submit(lambda connection: self._letters.purge(connection, None), done)
         else:
             self.journal.remove(self._letters.purge, list(letters), done)
@@ -542,7 +547,10 @@ class InboxTable(SpanTable):
 
     def _journal_id_of(self, row: int) -> bytes:
         key = self._sequences.key_of(row >> NUMBER_BITS)
-        return b"" if key is None else bytes(_INBOX_KEY.unpack(key)[0])
+        if key is None:
+            return b""
+        journal_id, _, _ = _INBOX_KEY.unpack(key)
+        return bytes(journal_id)
 
     def _attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
         found = {}
@@ -567,7 +575,8 @@ class InboxTable(SpanTable):
         row, first, failure, more = letter
         span = self._table.undamaged_span(connection, row)
         if span is None or first < span.first:
-            return  # it was damaged, or is a dead letter already
+            # The row was damaged, or the message is a dead letter already.
+            return
         span.earlier_attempts = 0
         span.is_poison_candidate = False
         ids = span.ids()
@@ -643,7 +652,8 @@ class ProducerTable:
         self._sequences = sequences
         journal.run(self._load)
         self._unsaved: dict[bytes, None] = {}
-        self._to_write: dict[bytes, None] = {}  # the unsaved sequences that the next ``store`` writes
+        # The next ``store`` writes these of the unsaved sequences.
+        self._to_write: dict[bytes, None] = {}
 
     def _load(self, connection: sqlite3.Connection) -> None:
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
@@ -652,7 +662,8 @@ class ProducerTable:
                 key = bytes.fromhex(name.decode().removeprefix(self._prefix))
                 self._sequences.update(key, starts=value)
             else:
-                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
+                # The name was read as bytes, so it needs the cast.
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
                 detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
                 self._journal.report_loss(JournalLoss("repaired_stream", detail))
 
@@ -674,7 +685,8 @@ class ProducerTable:
         ``sink`` must write a single row as ``MessageTable.insert`` does.
         """
         if rows and not self._to_write:
-            self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(rows[0][2]) <= MAX_VIEW_BYTES)
+            _, _, payload = rows[0]
+            self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES)
             return
         written = {key: self._sequences.get(key).starts for key in self._to_write}
         self._to_write.clear()
@@ -709,7 +721,8 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
     """An agent's membership in a group."""
 
     agent_id: int
-    seen_ms: int  # when the agent was last present, in ms since the epoch
+    # The agent was last present at this time, in ms since the epoch.
+    seen_ms: int
     has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
 
 
@@ -724,7 +737,7 @@ class MemberTable:
         self._journal = journal
 
     def load_now(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
-        """Load all members, by group or pattern, and queue or ""."""
+        """Load all members. The key is a group or pattern, and the name of its queue, which may be empty."""
         rows = self._journal.run(partial(self._load, _MEMBERS))
         return {key: {one.agent_id: one for one in _members_decoder.decode(value)} for key, value in rows.items()}
 
@@ -737,10 +750,11 @@ class MemberTable:
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
         for name, value, checksum in connection.execute(query, (f"{prefix}*",)).fetchall():
             if isinstance(value, bytes) and crc32(name + value) == checksum:
-                group, queue = name.decode().removeprefix(prefix).split(_MARKS, 1)
+                group, queue = name.decode().removeprefix(prefix).split(_SEPARATOR, 1)
                 found[group, queue] = value
             else:
-                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
+                # The name was read as bytes, so it needs the cast.
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
                 detail = f"the stored subscriber list of {name!r} was corrupt, and will be fetched again"
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found
@@ -755,7 +769,7 @@ class MemberTable:
 
     def _write(self, prefix: str, rows: Mapping[tuple[str, str], bytes | None], connection: sqlite3.Connection) -> None:
         for key, value in rows.items():
-            name = prefix + _MARKS.join(key)
+            name = prefix + _SEPARATOR.join(key)
             if value is None:
                 connection.execute("DELETE FROM meta WHERE name = ?", (name,))
             else:
@@ -764,13 +778,15 @@ class MemberTable:
 
 
 _MEMBERS: Final = "members:"
+_SEPARATOR: Final = "\0"  # A row's name has this between the group and the queue.
 _members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
 _GROUPS: Final = "group:"
 
 
 # -- dead letters: messages that no handler could handle, kept with the reason for later inspection --------------------
 
-MAX_ERROR_CHARACTERS: Final = 4096  # the same as for a handler's error on the wire
+# A handler's error has the same limit on the wire.
+MAX_ERROR_CHARACTERS: Final = 4096
 
 _FAILURE: Final = struct.Struct("<QQqI")
 
@@ -789,7 +805,8 @@ class NewDeadLetter(NamedTuple):
     row: int
     number: int
     failure: FailedAttempts
-    more: int = 0  # the number of following messages that become dead letters too
+    # This many following messages become dead letters too.
+    more: int = 0
 
 
 class DeadLetterTable:
@@ -799,7 +816,8 @@ class DeadLetterTable:
         self.journal = journal
         self._limit = limit
         self._last = 0
-        self._taken: tuple[int, int] | None = None  # the number of letters and their bytes; None if not known
+        # Caches the number of letters and their total size.
+        self._taken: tuple[int, int] | None = None
 
     def begin(self, connection: sqlite3.Connection) -> None:
         """Read the last number, so that none is used twice while the journal is open. Call this first."""
@@ -911,14 +929,14 @@ class DeadLetterTable:
 def _pack_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
     text = failure.error[:MAX_ERROR_CHARACTERS].encode(errors="replace")
     body = _FAILURE.pack(letter, row, failure.failed_ms, failure.attempts) + text
-    return body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little")
+    return body + crc32(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
 def _unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts | None:
-    if not isinstance(packed, bytes) or len(packed) < _FAILURE.size + _CHECKSUM_BYTES:
+    if not isinstance(packed, bytes) or len(packed) < _FAILURE.size + CHECKSUM_BYTES:
         return None
-    body = packed[:-_CHECKSUM_BYTES]
-    if crc32(body) != int.from_bytes(packed[-_CHECKSUM_BYTES:], "little"):
+    body = packed[:-CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(packed[-CHECKSUM_BYTES:], "little"):
         return None
     own_letter, own_row, failed_ms, attempts = _FAILURE.unpack_from(body)
     if (own_letter, own_row) != (letter, row):
@@ -939,7 +957,8 @@ class MessageTable:
         self._checked_id = 0  # The search for ids without rows continues after this one.
         self.journal = journal
         self._table = table
-        self._newest_row = 0  # the last committed row if that is known for certain, and otherwise 0
+        # The last committed row if that is known for certain, and otherwise 0.
+        self._newest_row = 0
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
@@ -1012,8 +1031,9 @@ class MessageTable:
             self.sequences.write(connection, rows)
         else:
             (row,) = rows
-            connection.execute(self._insert_into_view, row + self.sequences.pack(row[0]))
-            self._newest_row = row[0]
+            row_number, _, _ = row
+            connection.execute(self._insert_into_view, row + self.sequences.pack(row_number))
+            self._newest_row = row_number
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
@@ -1021,10 +1041,11 @@ class MessageTable:
         If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
         would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
         """
-        lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}  # no sequence has the number 0
+        # If the newest row is unknown, this entry is for the id 0, which no sequence has.
+        lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}
         for row, head, _ in rows:
             sequence = row >> NUMBER_BITS
-            follows = int.from_bytes(head[_FOLLOWS], "little")
+            follows = int.from_bytes(head[FOLLOWS_BYTES], "little")
             last = lasts.get(sequence)
             if last is None:
                 last = self.sequences.last(connection, sequence)
@@ -1077,7 +1098,8 @@ class MessageTable:
     def put_back(self, connection: sqlite3.Connection, packed: Row) -> StoredSpan:
         """Store a row that was taken from this table before."""
         connection.execute(self._insert, packed)
-        span = unpack_head(packed[0], packed[1])
+        row, head, _ = packed
+        span = unpack_head(row, head)
         check(span is not None, "a journal row is corrupt, although it was verified when it was read")
         return cast("StoredSpan", span)
 
@@ -1118,10 +1140,10 @@ _VIEW: Final = (
 class SequenceState(Struct, array_like=True, frozen=True):
     """All that a table remembers of a sequence whose messages have ended."""
 
-    id: int = 0  # the upper bits of its row numbers, or 0 if it has never had a row
-    stored: int = 0  # the last number in the file. The inbox keeps the one that it has read at the start.
-    last: int = 0  # the value in ``LastNumbers``
-    starts: bytes = msgpack.encode([])  # those of its ``ProducerHistory``, encoded as in the file
+    id: int = 0  # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
+    stored: int = 0  # The file has this last number. The inbox does not update the field after the start.
+    last: int = 0  # ``LastNumbers`` reads and writes this value.
+    starts: bytes = msgpack.encode([])  # ``ProducerHistory.starts`` is kept encoded, as in the file.
 
 
 _state_decoder: Final = msgpack.Decoder(SequenceState)
@@ -1152,6 +1174,11 @@ class LastNumbers(MutableMapping[K, int]):
         return len(self._sequences.states)
 
 
+class _StoredNumber(NamedTuple):
+    key: bytes
+    last: int
+
+
 class SequenceNumbers:
     """The state of each sequence in a table, by its ``key``.
 
@@ -1164,20 +1191,21 @@ class SequenceNumbers:
         self._tables = (table, f"{table}_copy")
         self._write = [_WRITE.format(name, "?, ?, ?, ?") for name in self._tables]
         self.states: dict[bytes, bytes] = {}
-        self._keys: list[bytes | None] = [None]  # by id
+        # The index is a sequence's id.
+        self._keys: list[bytes | None] = [None]
         self.repaired = 0
 
     def read(self, connection: sqlite3.Connection) -> None:
         """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
-        copies = [self._read_copy(connection, table) for table in self._tables]
-        for sequence in sorted(copies[0].keys() | copies[1].keys()):
-            found = [copy.get(sequence) for copy in copies]
-            best = max((one for one in found if one is not None), key=lambda one: one[1], default=None)
+        original, copy = (self._read_copy(connection, table) for table in self._tables)
+        for sequence in sorted(original.keys() | copy.keys()):
+            undamaged = [each for each in (original.get(sequence), copy.get(sequence)) if each is not None]
+            best = max(undamaged, key=lambda each: each.last, default=None)
             if best is None:
                 raise Unreadable(
                     f"both copies of the last sequence number of stream {sequence} are corrupt ({self._tables[0]})"
                 )
-            if found[0] != found[1]:
+            if original.get(sequence) != copy.get(sequence):
                 self.repaired += 1
                 self._put(connection, sequence, *best)
             key, last = best
@@ -1246,15 +1274,15 @@ class SequenceNumbers:
             connection.execute(statement, (sequence, key, last, _sequence_checksum(sequence, key, last)))
 
     @staticmethod
-    def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, tuple[bytes, int] | None]:
+    def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, _StoredNumber | None]:
         """The key and the last number of each sequence, or None if its checksum is wrong."""
-        found: dict[int, tuple[bytes, int] | None] = {}
+        found: dict[int, _StoredNumber | None] = {}
         query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
         for sequence, key, last, checksum in connection.execute(query):
             is_undamaged = (
                 isinstance(key, bytes) and isinstance(last, int) and _sequence_checksum(sequence, key, last) == checksum
             )
-            found[sequence] = (key, last) if is_undamaged else None
+            found[sequence] = _StoredNumber(key, last) if is_undamaged else None
         return found
 
 
@@ -1301,7 +1329,8 @@ class _Extension(NamedTuple):
 
 
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
-_FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
+# A head has the field ``follows`` in these bytes.
+FOLLOWS_BYTES: Final = slice(24, 32)
 _COUNT: Final = struct.Struct("<I")
 SEVERAL = 0x80
 MIXED = 0x40
@@ -1360,11 +1389,13 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
             kind |= MIXED
             several += struct.pack(f"<{len(senders)}Q", *senders)
     name = span.message_id.encode()
-    text = span.from_node or span.target  # only spans of the inbox have a node
+    # Only the spans of the inbox have a ``from_node``.
+    text = span.from_node or span.target
     inbox_target = span.target if span.from_node else ""
     trace = b""
     if span.group or span.is_reassignable:
-        text = f"{text}{_MARKS}{REASSIGNABLE if span.is_reassignable else ''}{span.group}"
+        flag = REASSIGNABLE if span.is_reassignable else ""
+        text = f"{text}{_MARKS}{flag}{span.group}"
     if span.trace is not None:
         kind |= TRACED
         trace = msgpack.encode(span.trace)
@@ -1381,6 +1412,7 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
     extension = b""
     if fields != _NO_EXTENSION:
         kind |= EXTENDED
+        # The last field, the encoding, is omitted if it is BYTES.
         extension = msgpack.encode(fields if span.encoding else fields[:-1])
         extension += _COUNT.pack(len(extension))
     body = _FIELDS.pack(
@@ -1397,15 +1429,15 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
         len(name),
     )
     body = b"".join((body, several, name, text.encode(), trace, extension))
-    return row, body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little"), payload
+    return row, body + crc32(body).to_bytes(CHECKSUM_BYTES, "little"), payload
 
 
 def unpack_head(row: int, head: object) -> StoredSpan | None:
     """The span of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
-    if not isinstance(head, bytes) or len(head) < _FIELDS.size + _CHECKSUM_BYTES:
+    if not isinstance(head, bytes) or len(head) < _FIELDS.size + CHECKSUM_BYTES:
         return None
-    body = head[:-_CHECKSUM_BYTES]
-    if crc32(body) != int.from_bytes(head[-_CHECKSUM_BYTES:], "little"):
+    body = head[:-CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(head[-CHECKSUM_BYTES:], "little"):
         return None
     own, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, length = (
         _FIELDS.unpack_from(body)
@@ -1464,7 +1496,8 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
 def _split_tail(body: bytes) -> tuple[bytes, bytes]:
     """Split off the last part of a head, which is followed by its length."""
     end = len(body) - _COUNT.size
-    begin = end - _COUNT.unpack_from(body, end)[0]
+    (length,) = _COUNT.unpack_from(body, end)
+    begin = end - length
     return body[:begin], body[begin:end]
 
 

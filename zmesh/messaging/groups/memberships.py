@@ -65,6 +65,9 @@ def _warn_unconfirmed(group: str | None, node_ids: Sequence[str], wait_s: float,
 class Memberships:
     """The groups that local agents have joined, as ordinary, conflating or queue members, or as observers.
 
+    An ordinary member gets every message. A conflating member (``newest=True``) gets only the newest of each key. The
+    members of a queue group share the messages. An observer, such as ``zmesh listen``, never delays a publisher.
+
     Joining checks the arguments and the policy, subscribes at the publishers, and waits until those have confirmed.
     """
 
@@ -81,7 +84,7 @@ class Memberships:
         announce_agent: Callable[[int], None],
         peers: InitialSync,
     ) -> None:
-        """``announce_agent(agent_id)`` tells the mesh which queue groups an agent has joined."""
+        """Create the subscribing side. ``announce_agent(agent_id)`` tells the mesh an agent's queue groups."""
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._mailboxes = plane.mailboxes
@@ -166,9 +169,10 @@ class Memberships:
     async def _wait_for_publishers(self, agent_id: int, topic: bytes, last: int) -> None:
         """Wait until the connected publishers have confirmed a subscription, and sent its retained messages."""
         group = group_of(topic)
+        topic_kind = topic[0]
         feeds = self.subscriptions.feeds_of(topic)
         older = [feed.node_id for feed in feeds if not feed.supports_conflation]
-        if topic[0] == CONFLATED and last and older:
+        if topic_kind == CONFLATED and last and older:
             text = (
                 "group %r: the publisher on %s runs an older version of zmesh, so a subscriber with newest=True does "
                 "not receive its retained messages"
@@ -186,7 +190,7 @@ class Memberships:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
             # although all confirmations have arrived. A replay may only be long, and reports its own failure.
-            if topic[0] == PATTERN and (reason := self._members.check_patterns()):
+            if topic_kind == PATTERN and (reason := self._members.check_patterns()):
                 logger.warning("publish/subscribe group %r: %s", group, reason)
             else:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
@@ -224,7 +228,7 @@ class Memberships:
             elif agent_id in self._mailboxes:
                 topic = self.conflating.join(agent_id, group, last)
                 other = topic_of(group)
-            else:  # the agent has just been closed
+            else:  # The agent has just been closed.
                 subscribed.set_result(None)
                 return
             self.subscriptions.subscribe(topic)

@@ -25,7 +25,7 @@ class Prefetch:
     """
 
     def __init__(self, work: RunningHandler, batches: Iterable[Batch], last_taken: int) -> None:
-        """The size follows what the thread has taken last time, so that a slow handler causes few copies."""
+        """Copy about twice as many messages as the thread took last time, so that a slow handler causes few copies."""
         self.work = work
         self.messages = deque[ReceivedMessage]()
         size = min(MAX_PREFETCH, 2 * last_taken + 8)

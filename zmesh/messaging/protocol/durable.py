@@ -108,8 +108,7 @@ SenderEffect = SendDurableBatch | ForgetMessages
 class SequenceKey(NamedTuple):
     """Identifies a *sequence*: the ordered stream of messages from one journal to one agent, at one priority."""
 
-    # This is the id of the sender's journal.
-    journal_id: bytes
+    journal_id: bytes  # The journal is the sender's.
     to_agent: int
     priority: int
 
@@ -120,12 +119,12 @@ class ReceivedSpan(NamedTuple):
     sequence: SequenceKey
     first: int
     last: int
-    # This is the journal row that stores the messages.
+    # The messages are stored in this row of the journal.
     row: int = 0
-    # This is a time on the node's monotonic clock.
+    # The time is by the node's monotonic clock.
     expires_at: float | None = None
-    # This is the number of delivery attempts recorded in the journal. Attempts are counted per message, so a message
-    # with a nonzero count gets a span of its own.
+    # The journal has recorded this many delivery attempts. Attempts are counted per message, so a message with a
+    # nonzero count gets a span of its own.
     attempts: int = 0
     # If true, the sender keeps a copy of these messages, and may reassign them to another agent.
     is_reassignable: bool = False
@@ -292,12 +291,12 @@ class OutboundSequence:
         self.out: deque[OutboxEntry] = deque()
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
-        # This is the highest message number so far.
+        # No message has a higher number yet.
         self.newest = 0
         # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
         # because a rollback of its disk has made it use some numbers twice.
         self.is_paused = False
-        # This is the highest number ever sent, and so the highest that a node may acknowledge.
+        # No higher number was ever sent, so a node may not acknowledge one.
         self.max_sent = 0
         # Messages were last sent to ``node``, and will next be sent to ``next_node``. The two differ after the
         # receiving agent has moved to another node.
@@ -359,7 +358,8 @@ class ReceivingNode:
         """
         order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
         if len(order) > 1 and self._batches % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
-            lower = order.pop(1 + self._batches // LOW_PRIORITY_EVERY % (len(order) - 1))
+            turn = self._batches // LOW_PRIORITY_EVERY
+            lower = order.pop(1 + turn % (len(order) - 1))
             order.insert(0, lower)
         return order
 
@@ -442,6 +442,7 @@ class DurableSender:
         # This maps each agent to its node.
         self._locations: dict[int, str] = {}
         self._nodes: dict[str, ReceivingNode] = {}
+        # A heap of (expiry time, serial number, entry).
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
         self._serial = 0
@@ -554,7 +555,8 @@ class DurableSender:
 
     def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
-        sequence = self._sequence(spans[0][0].to_agent, spans[0][0].priority)
+        first_span, _, _ = spans[0]
+        sequence = self._sequence(first_span.to_agent, first_span.priority)
         expired = self._take_back(sequence, now)
         for span, size, expires_at in reversed(spans):
             entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
@@ -605,7 +607,10 @@ class DurableSender:
         return self._expire(now)
 
     def next_deadline(self) -> float | None:
-        return self.expiries[0][0] if self.expiries else None
+        if not self.expiries:
+            return None
+        expires_at, _, _ = self.expiries[0]
+        return expires_at
 
     def is_out(self, to_agent: int, priority: int, number: int) -> bool:
         sequence = self.sequences.get((to_agent, priority))
@@ -730,7 +735,7 @@ class DurableSender:
         self._expiring += 1
         heappush(self.expiries, (expires_at, self._serial, entry))
         if len(self.expiries) > 2 * self._expiring + SPARE:
-            self.expiries = [item for item in self.expiries if item[2].state is not GONE]
+            self.expiries = [(at, serial, each) for at, serial, each in self.expiries if each.state is not GONE]
             heapify(self.expiries)
 
     def _end(self, entry: OutboxEntry) -> None:
@@ -742,8 +747,11 @@ class DurableSender:
         """Drop expired messages that are waiting to be sent. Messages in flight stay, because they may have arrived."""
         expiries = self.expiries
         spans: list[SentSpan] = []
-        while expiries and expiries[0][0] <= now:
-            entry = heappop(expiries)[2]
+        while expiries:
+            expires_at, _, entry = expiries[0]
+            if expires_at > now:
+                break
+            heappop(expiries)
             if entry.state is WAITING:
                 self._end(entry)
                 self.sequences[entry.span.to_agent, entry.span.priority].drop(SPARE)
@@ -798,7 +806,7 @@ class InboundSequence:
     def __init__(self, key: SequenceKey, last: int, agent: ReceivingAgent) -> None:
         self.key = key
         self.agent = agent
-        # This is the agent's round-robin queue. The sequence joins the queue when there are messages to deliver.
+        # The sequence joins this round-robin queue of its agent when it has messages to deliver.
         self.queue = agent.queue_of(key.priority)
         # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
         # whether committed or not. ``in_flight`` has the last number of each span that is still being committed.
@@ -870,7 +878,8 @@ class ReceivingAgent:
             return None
         for queue in self._queues:
             if queue:
-                return queue.popitem(last=False)[0]
+                sequence, _ = queue.popitem(last=False)
+                return sequence
         return None
 
 
@@ -926,6 +935,7 @@ class DurableReceiver:
         # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
         self._lasts: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
+        # A heap of (time, serial number, action, argument). ``settle`` calls ``action(now, argument)``.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``settle`` checks each of them.
         self._touched: dict[ReceivingAgent, None] = {}
@@ -1276,6 +1286,7 @@ class DurableReceiver:
         left: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> list[ReceiverEffect]:
+        """Delete the waiting messages that were reassigned. The arguments are those of ``keep_assigned``."""
         effects: list[ReceiverEffect] = []
         head = state.head()
         waiting = state.waiting
@@ -1288,7 +1299,7 @@ class DurableReceiver:
                 state.waiting.append(pending)
                 continue
             parts = list(parts_in(pending.span.first, pending.span.last, left))
-            if len(parts) == 1 and parts[0][2]:
+            if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
                 state.waiting.append(pending)
                 continue
             self._end(pending)
@@ -1324,13 +1335,20 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def next_deadline(self) -> float | None:
-        return self.timers[0][0] if self.timers else None
+        if not self.timers:
+            return None
+        due_at, _, _, _ = self.timers[0]
+        return due_at
 
     def _at(self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object) -> None:
         self._serial += 1
         heappush(self.timers, (when, self._serial, action, argument))
         if len(self.timers) > 2 * (self._expiring + len(self.sequences)) + SPARE:
-            self.timers[:] = [timer for timer in self.timers if not _is_over(timer[3])]
+            self.timers[:] = [
+                (due_at, serial, callback, subject)
+                for due_at, serial, callback, subject in self.timers
+                if not _is_over(subject)
+            ]
             heapify(self.timers)
 
     def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
@@ -1350,7 +1368,10 @@ class DurableReceiver:
         return ()
 
     def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        return (Gap(sequence.key, sequence.last),) if sequence.undone_at == sequence.last == sequence.accepted else ()
+        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
+        if sequence.undone_at == sequence.last == sequence.accepted:
+            return (Gap(sequence.key, sequence.last),)
+        return ()
 
     def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
         sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
@@ -1361,8 +1382,11 @@ class DurableReceiver:
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         """Fire the due timers, start all possible deliveries, and return ``effects`` with the new effects added."""
         timers = self.timers
-        while timers and timers[0][0] <= now:
-            _, _, action, argument = heappop(timers)
+        while timers:
+            due_at, _, action, argument = timers[0]
+            if due_at > now:
+                break
+            heappop(timers)
             effects += action(now, argument)
         for agent in self._touched:
             effects += self._deliver(now, agent)
@@ -1477,4 +1501,8 @@ class DurableReceiver:
 
 
 def _is_over(argument: object) -> bool:
-    return isinstance(argument, tuple) and argument[1].is_gone
+    """Whether a timer's argument is that of ``_expire``, for a span that has ended."""
+    if not isinstance(argument, tuple):
+        return False
+    _, pending = argument
+    return bool(pending.is_gone)

@@ -1137,7 +1137,10 @@ MAX_LETTERS: Final = 1000  # So many numbers fit into one record, and so many li
 
 
 class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
-    """Asks a node of revision 8 to act on dead letters. The answer is split over ``AuditReport`` messages."""
+    """Asks a node of revision 8 to act on dead letters.
+
+    The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
+    """
 
     ticket: _Number
     action: Literal["list", "replay", "purge"]
@@ -1311,7 +1314,8 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class ForwardedBatch(DurableBatch, frozen=True):
     """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
 
-    # The node deletes the spans whose proofs have these tickets. A batch that arrives with None is an ordinary one.
+    # The tickets of a request: usually those of spans to delete (see ``ServerRequest``). The list is empty if the batch
+    # has spans to store. A batch that arrives with None is an ordinary ``DurableBatch``.
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
 
 

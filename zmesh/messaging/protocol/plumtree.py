@@ -20,7 +20,8 @@ from msgspec import Meta, Struct, field
 from zmesh.base.records import Name
 from zmesh.registry.protocol import view
 
-MAX_POSITIONS: Final = 20_001  # in one message: one for each origin that a node may know, and its own
+# A message has at most one position for each origin that a node may know, and one for the node itself.
+MAX_POSITIONS: Final = 20_001
 MAX_SENT_HOPS: Final = 1000
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -37,8 +38,8 @@ class BroadcastFrame(Struct, frozen=True):
     incarnation: int
     first: int
     count: int
-    size: int  # bytes
-    data: Any  # as published; nodes forward it unchanged
+    size: int  # The unit is bytes.
+    data: Any  # Nodes forward the origin's data unchanged.
 
     @property
     def end(self) -> int:
@@ -64,10 +65,10 @@ class OriginPosition(Struct, array_like=True, frozen=True):
 class PositionsKind(enum.Enum):
     """Why positions are sent."""
 
-    HELLO = 0  # a new neighbour reports its positions, and asks for what it lacks
-    ANSWER = 1  # to a HELLO: the positions that its sender lacks
-    UPDATE = 2  # new positions of frames that are not pushed to the receiver
-    STRANGER = 3  # a HELLO from a node that has just started, and has no positions yet
+    HELLO = 0  # A new neighbour reports its positions, and asks for what it lacks.
+    ANSWER = 1  # The reply to a HELLO has the positions that the new neighbour lacks.
+    UPDATE = 2  # The sender has new frames that it does not push to the receiver.
+    STRANGER = 3  # A node that has just started, and has no positions yet, sends this instead of HELLO.
 
 
 class Positions(Struct, array_like=True, frozen=True, tag=1):
@@ -129,45 +130,49 @@ TreeEffect = SendTo | DeliverBroadcast | LostBroadcasts
 
 
 class Neighbours:
-    """The neighbours, and the effects of the current input."""
+    """The set of this node's neighbours, which also collects the effects of the current input.
 
-    __slots__ = ("_effects", "_takes")
+    A neighbour is *open* unless it is held back because it does not read its messages. Messages to a neighbour that is
+    not open are dropped.
+    """
+
+    __slots__ = ("_effects", "_is_open")
 
     def __init__(self) -> None:
-        self._takes: dict[str, bool] = {}  # by name: False while the neighbour is held back
+        self._is_open: dict[str, bool] = {}
         self._effects: list[TreeEffect] = []
 
     def __contains__(self, name: object) -> bool:
-        return name in self._takes
+        return name in self._is_open
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(self._takes)
+        return tuple(self._is_open)
 
     def add(self, name: str) -> None:
         """Add a neighbour, or stop holding it back."""
-        self._takes[name] = True
+        self._is_open[name] = True
 
     def drop(self, name: str) -> bool:
         """Remove a neighbour. Returns whether it was one."""
-        return self._takes.pop(name, None) is not None
+        return self._is_open.pop(name, None) is not None
 
-    def takes(self, name: str) -> bool:
+    def is_open(self, name: str) -> bool:
         """Whether this is a neighbour that is not held back."""
-        return self._takes.get(name, False)
+        return self._is_open.get(name, False)
 
     def hold_back(self, name: str) -> bool:
         """Send nothing more to a neighbour. Returns whether it was open before."""
-        was_open = self.takes(name)
+        was_open = self.is_open(name)
         if was_open:
-            self._takes[name] = False
+            self._is_open[name] = False
         return was_open
 
     def send(self, name: str, message: TreeMessage) -> None:
-        if self._takes.get(name):
+        if self._is_open.get(name):
             self._effects.append(SendTo(name, message))
 
-    def do(self, effect: TreeEffect) -> None:
+    def add_effect(self, effect: TreeEffect) -> None:
         """Add an effect other than a message."""
         self._effects.append(effect)
 
@@ -179,6 +184,16 @@ class Neighbours:
 
 
 # -- one origin --------------------------------------------------------------------------------------------------------
+
+
+class _Reported(Struct, frozen=True, gc=False):
+    """A neighbour has all messages of an origin below ``position``, and is ``hops`` links away from the origin."""
+
+    position: int
+    hops: int
+
+
+_NOTHING_REPORTED: Final = _Reported(0, 0)
 
 
 class OriginTree:
@@ -206,19 +221,27 @@ class OriginTree:
     def __init__(self, origin: str, incarnation: int, expected: int, children: Iterable[str]) -> None:
         self.origin = origin
         self.incarnation = incarnation
-        self.expected = expected  # the next message's number; earlier ones were delivered or counted as lost
-        self.hops = 0  # of the last frame
-        self.parent: str | None = None  # the neighbour that pushes frames to this node
-        # neighbours that this node pushes to ("eager" in the paper)
+        # The number of the next message. Earlier ones were delivered or counted as lost.
+        self.expected = expected
+        # The last frame has crossed this many links.
+        self.hops = 0
+        # The parent pushes frames to this node, which pushes them to its children ("eager peers" in the paper).
+        self.parent: str | None = None
         self.children: dict[str, None] = dict.fromkeys(children)
-        self.floods = False  # the next frame goes to all neighbours, which builds the tree
-        self.pruned: dict[str, None] = {}  # were sent a Prune, and may not have received it yet
-        self.heard: dict[str, tuple[int, int]] = {}  # the last reported position and hops, by neighbour
-        self.gone: dict[str, int] = {}  # by neighbour: the number below which it holds no frames
-        self.asked: str | None = None  # the neighbour that was sent the last Graft
-        self.retry_at = 0.0  # until then, ``asked`` has time to answer
-        self.missing_at: float | None = None  # when to request announced messages that have not arrived
-        self.announce_at: float | None = None  # when to notify neighbours that are not children
+        # If true, the next frame goes to all neighbours, which builds the tree.
+        self.floods = False
+        # These neighbours were sent a Prune, but may not have received it yet.
+        self.pruned: dict[str, None] = {}
+        self.heard: dict[str, _Reported] = {}
+        # Maps a neighbour to the number below which it holds no frames.
+        self.gone: dict[str, int] = {}
+        # This neighbour was sent the last Graft, and has until ``retry_at`` to answer.
+        self.asked: str | None = None
+        self.retry_at = 0.0
+        # At this time, announced messages that have still not arrived are requested.
+        self.missing_at: float | None = None
+        # At this time, the position is announced to the neighbours that are not children.
+        self.announce_at: float | None = None
         self.held: deque[BroadcastFrame] = deque()
         self.held_bytes = 0
 
@@ -230,7 +253,8 @@ class OriginTree:
 
     @property
     def known_end(self) -> int:
-        return max((position for position, _ in self.heard.values()), default=0)
+        """The highest position that a neighbour has reported."""
+        return max((reported.position for reported in self.heard.values()), default=0)
 
     @property
     def oldest_held(self) -> int:
@@ -255,14 +279,14 @@ class OriginTree:
 
     def is_behind(self, neighbour: str) -> bool:
         """Whether to announce the position: the neighbour is no child, and has not reported at least the same one."""
-        return neighbour not in self.children and self.heard.get(neighbour, (0, 0))[0] < self.expected
+        return neighbour not in self.children and self.heard.get(neighbour, _NOTHING_REPORTED).position < self.expected
 
     def candidates(self) -> list[str]:
         """The neighbours that may hold the missing messages, the nearest to the origin first."""
         found = [
-            (hops, number, name)
-            for number, (name, (position, hops)) in enumerate(self.heard.items())
-            if position > self.expected and self.gone.get(name, 0) <= self.expected
+            (reported.hops, order, name)
+            for order, (name, reported) in enumerate(self.heard.items())
+            if reported.position > self.expected and self.gone.get(name, 0) <= self.expected
         ]
         return [name for _, _, name in sorted(found)]
 
@@ -286,7 +310,8 @@ class Announcer:
         due = [tree for tree in self._changed if tree.announce_at is None or tree.announce_at <= now]
         for tree in due:
             del self._changed[tree]
-        due = [tree for tree in due if tree.announce_at is not None]  # the other incarnations have ended
+        # A tree without ``announce_at`` belongs to an incarnation that has ended.
+        due = [tree for tree in due if tree.announce_at is not None]
         for tree in due:
             tree.announce_at = None
         if due:
@@ -305,19 +330,35 @@ class Announcer:
 class TreeSettings(Struct, frozen=True):
     """Times and limits. Each node may choose its own."""
 
-    announce_delay_s: float = 0.1  # how long new positions are collected
-    graft_wait_s: float = 0.2  # how long an announced frame may still arrive through the tree
-    graft_retry_s: float = 0.5  # then another neighbour is asked
-    settle_s: float = 2.0  # if no older node has answered by then, all nodes have just started
-    shortcut_hops: int = 2  # a new parent must be nearer to the origin by this many
-    hold_s: float = 60.0  # how long frames are held for nodes that were cut off
+    # New positions are collected for this long before they are announced.
+    announce_delay_s: float = 0.1
+    # An announced frame has this long to arrive through the tree before it is requested.
+    graft_wait_s: float = 0.2
+    # If that request has no answer after this time, another neighbour is asked.
+    graft_retry_s: float = 0.5
+    # If no older node has answered within this time, all nodes must have just started.
+    settle_s: float = 2.0
+    # A neighbour replaces the parent only if that saves at least this many hops.
+    shortcut_hops: int = 2
+    # Frames are held for this long, for nodes that were cut off.
+    hold_s: float = 60.0
     origin_hold_bytes: int = 4 * 1024 * 1024
     origin_hold_frames: int = 512
-    hold_bytes: int = 32 * 1024 * 1024  # of all origins
-    max_origins: int = 20_000  # twice the largest mesh
+    # The held frames of all origins together may have this size.
+    hold_bytes: int = 32 * 1024 * 1024
+    # The limit is twice the size of the largest mesh.
+    max_origins: int = 20_000
 
 
 # -- frames held for nodes that were cut off ---------------------------------------------------------------------------
+
+
+class _FrameExpiry(Struct):
+    """The frame of ``tree`` that begins at number ``first`` is held until ``expires_at``."""
+
+    expires_at: float
+    tree: OriginTree
+    first: int
 
 
 class HeldFrames:
@@ -327,7 +368,7 @@ class HeldFrames:
 
     def __init__(self, settings: TreeSettings) -> None:
         self._settings = settings
-        self._order: deque[tuple[float, OriginTree, int]] = deque()  # (expiry, origin, first number)
+        self._order: deque[_FrameExpiry] = deque()
         self.held_bytes = 0
 
     def add(self, now: float, tree: OriginTree, frame: BroadcastFrame) -> None:
@@ -336,7 +377,7 @@ class HeldFrames:
         tree.held.append(frame)
         tree.held_bytes += frame.size
         self.held_bytes += frame.size
-        self._order.append((now + settings.hold_s, tree, frame.first))
+        self._order.append(_FrameExpiry(now + settings.hold_s, tree, frame.first))
         while tree.held_bytes > settings.origin_hold_bytes or len(tree.held) > settings.origin_hold_frames:
             self._drop_oldest(tree)
         self.trim(now)
@@ -345,9 +386,11 @@ class HeldFrames:
         """Drop frames that are too old, or beyond the total limit."""
         order = self._order
         limit = self._settings.hold_bytes
-        while order and (self.held_bytes > limit or order[0][0] <= now):
-            _, tree, first = order.popleft()
-            if tree.held and tree.held[0].first == first:
+        while order and (self.held_bytes > limit or order[0].expires_at <= now):
+            oldest = order.popleft()
+            tree = oldest.tree
+            # The limits of its origin may have dropped the frame already.
+            if tree.held and tree.held[0].first == oldest.first:
                 self._drop_oldest(tree)
 
     def clear(self, tree: OriginTree) -> None:
@@ -357,7 +400,7 @@ class HeldFrames:
         tree.held_bytes = 0
 
     def next_deadline(self) -> float | None:
-        return self._order[0][0] if self._order else None
+        return self._order[0].expires_at if self._order else None
 
     def _drop_oldest(self, tree: OriginTree) -> None:
         size = tree.held.popleft().size
@@ -377,11 +420,12 @@ class TreeRepair:
         self._hold = hold
         self._announcer = announcer
         self._settings = settings
-        self._waiting: dict[OriginTree, None] = {}  # trees with missing messages
+        # These trees have missing messages.
+        self._waiting: dict[OriginTree, None] = {}
 
     def prune(self, tree: OriginTree, neighbour: str) -> None:
         """Tell a neighbour not to push this origin's frames."""
-        if self._neighbours.takes(neighbour):
+        if self._neighbours.is_open(neighbour):
             tree.pruned[neighbour] = None
             tree.children.pop(neighbour, None)
             self._neighbours.send(neighbour, Prune(tree.origin, tree.incarnation))
@@ -425,12 +469,16 @@ class TreeRepair:
             self.progress(now, tree)
 
     def orphaned(self, now: float, tree: OriginTree) -> None:
-        """Replace a lost parent, by a neighbour no further from the origin: it is not below this node in the tree."""
-        near = [(hops, name) for name, (_, hops) in tree.heard.items() if hops <= tree.hops]
+        """Replace a lost parent.
+
+        The new one must be no further from the origin than this node, so that it is not a descendant.
+        """
+        near = [(reported.hops, name) for name, reported in tree.heard.items() if reported.hops <= tree.hops]
         if tree.candidates():
             self.ask(now, tree)
         elif near:
-            self.graft(now, tree, min(near)[1])
+            _, nearest = min(near)
+            self.graft(now, tree, nearest)
 
     def ask(self, now: float, tree: OriginTree) -> None:
         """Request missing messages from the best neighbour. If none holds them any more, count them as lost."""
@@ -441,15 +489,18 @@ class TreeRepair:
         if not candidates:
             self.progress(now, tree)
             return
-        open_ones = [name for name in candidates if self._neighbours.takes(name)]
+        # Prefer a neighbour that is open, and that was not asked last time.
+        open_ones = [name for name in candidates if self._neighbours.is_open(name)]
         others = [name for name in open_ones if name != tree.asked]
-        self.graft(now, tree, (others or open_ones or candidates)[0])
+        preferred = others or open_ones or candidates
+        self.graft(now, tree, preferred[0])
 
     def handle_timeout(self, now: float) -> None:
         """Request announced messages that have not arrived."""
         for tree in list(self._waiting):
             if tree.missing_at is None:
-                del self._waiting[tree]  # its incarnation has ended
+                # The tree's incarnation has ended.
+                del self._waiting[tree]
             elif tree.missing_at <= now:
                 self.ask(now, tree)
 
@@ -462,9 +513,13 @@ class TreeRepair:
         self._waiting[tree] = None
 
     def give_up(self, now: float, tree: OriginTree) -> None:
+        """Count the missing messages as lost, up to the oldest one that a neighbour still holds."""
         oldest = min(position for position in tree.gone.values() if position > tree.expected)
-        self._neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, oldest - tree.expected))
-        self._hold.clear(tree)  # held frames must not have a gap
+        self._neighbours.add_effect(
+            LostBroadcasts(tree.origin, tree.incarnation, tree.expected, oldest - tree.expected)
+        )
+        # The held frames must not have a gap.
+        self._hold.clear(tree)
         tree.expected = oldest
         self._announcer.schedule(now, tree)
 
@@ -477,7 +532,8 @@ class OriginTrees:
         self._hold = hold
         self._limit = limit
         self._by_origin: dict[str, OriginTree] = {own.origin: own}
-        self.dropped_stale = 0  # messages about an earlier incarnation, or about an origin beyond the limit
+        # Counts the messages about an earlier incarnation, or about an origin beyond the limit.
+        self.dropped_stale = 0
 
     def __iter__(self) -> Iterator[OriginTree]:
         return iter(self._by_origin.values())
@@ -520,7 +576,8 @@ class OriginTrees:
             if tree is not None:
                 tree.floods = True
         elif tree is not None and position > tree.expected:
-            self._hold.clear(tree)  # held frames must not have a gap
+            # The held frames must not have a gap.
+            self._hold.clear(tree)
             tree.expected = position
 
     def positions(self) -> tuple[OriginPosition, ...]:
@@ -537,8 +594,7 @@ class OriginTrees:
 
 # -- the protocol ------------------------------------------------------------------------------------------------------
 
-MAX_HOPS = 255  # larger numbers are reduced to this
-NOTHING = (0, 0)
+MAX_HOPS = 255  # Larger hop counts are capped at this.
 
 
 class Plumtree:
@@ -552,6 +608,7 @@ class Plumtree:
     neighbour again. Messages of nodes that are not neighbours are ignored.
     """
 
+    # Tests replace these classes, to show that each of their rules is needed.
     announcer_class = Announcer
     hold_class = HeldFrames
     repair_class = TreeRepair
@@ -562,13 +619,15 @@ class Plumtree:
         self.own = OriginTree(node_id, incarnation, 1, ())
         self.own.floods = True
         self.dropped_duplicates = 0
-        self.is_new = True  # no older node has sent its positions yet
+        # A new node skips what was broadcast before it joined. It is new until an older node has sent its positions, or
+        # until ``_settled_at``.
+        self.is_new = True
         self.neighbours = Neighbours()
         self._hold = self.hold_class(self.settings)
         self.trees = OriginTrees(self.own, self._hold, self.settings.max_origins)
         self._announcer = self.announcer_class(self.neighbours, self.settings.announce_delay_s)
         self._repair = self.repair_class(self.neighbours, self._hold, self._announcer, self.settings)
-        self._settled_at: float | None = None  # after this time the node no longer counts as new
+        self._settled_at: float | None = None
 
     @property
     def held_bytes(self) -> int:
@@ -604,7 +663,7 @@ class Plumtree:
 
     def resume(self, neighbour: str) -> list[TreeEffect]:
         """Continue with a neighbour that has room again. It gets all positions, and requests what it lacks."""
-        if neighbour in self.neighbours and not self.neighbours.takes(neighbour):
+        if neighbour in self.neighbours and not self.neighbours.is_open(neighbour):
             self.neighbours.add(neighbour)
             self.neighbours.send(neighbour, Positions(PositionsKind.UPDATE, self.trees.positions()))
         return self.neighbours.take_effects()
@@ -632,7 +691,7 @@ class Plumtree:
         """Record that this node is not new: it skips no messages of the origins that it learns of."""
         self.is_new = False
 
-    def _stream_of(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
+    def _tree_for(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
         """The tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit."""
         if self.trees.is_newer(origin, incarnation):
             before = self.trees.of(origin)
@@ -649,7 +708,7 @@ class Plumtree:
         """End an incarnation: its missing messages are lost."""
         missing = tree.known_end - tree.expected
         if missing > 0:
-            self.neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, missing))
+            self.neighbours.add_effect(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, missing))
         self.trees.end(tree)
 
     def set_incarnation(self, incarnation: int) -> None:
@@ -664,7 +723,8 @@ class Plumtree:
     def publish(self, now: float, count: int, size: int, data: Any) -> list[TreeEffect]:
         """Publish ``count`` messages. The driver delivers them to the local agents."""
         own = self.own
-        self._accept(now, own, BroadcastFrame(self.node_id, own.incarnation, own.expected, count, size, data), 0, None)
+        frame = BroadcastFrame(self.node_id, own.incarnation, own.expected, count, size, data)
+        self._accept(now, own, frame, hops=0, sender=None)
         return self.neighbours.take_effects()
 
     def receive(self, now: float, sender: str, message: TreeMessage) -> list[TreeEffect]:
@@ -678,11 +738,11 @@ class Plumtree:
     def _receive_gossip(self, now: float, sender: str, gossip: Gossip) -> None:
         frame = gossip.frame
         hops = min(gossip.hops, MAX_HOPS)
-        tree = self._stream_of(frame.origin, frame.incarnation, sender)
+        tree = self._tree_for(frame.origin, frame.incarnation, sender)
         if tree is None or tree is self.own:
             return
-        if frame.end > tree.heard.get(sender, NOTHING)[0]:
-            tree.heard[sender] = (frame.end, hops - 1)
+        if frame.end > tree.heard.get(sender, _NOTHING_REPORTED).position:
+            tree.heard[sender] = _Reported(frame.end, hops - 1)
         if frame.first < tree.expected:
             self.dropped_duplicates += 1
             if sender != tree.parent and sender not in tree.pruned:
@@ -690,7 +750,7 @@ class Plumtree:
         elif frame.first > tree.expected:
             self._repair.gap(now, tree, sender)
         else:
-            self.neighbours.do(DeliverBroadcast(frame))
+            self.neighbours.add_effect(DeliverBroadcast(frame))
             if sender not in tree.pruned:
                 tree.parent = sender
                 tree.children.pop(sender, None)
@@ -706,7 +766,7 @@ class Plumtree:
         self._hold.add(now, tree, frame)
         gossip = Gossip(frame, hops + 1)
         for child in tree.children:
-            if child != sender and tree.heard.get(child, NOTHING)[0] < frame.end:
+            if child != sender and tree.heard.get(child, _NOTHING_REPORTED).position < frame.end:
                 self.neighbours.send(child, gossip)
         self._announcer.schedule(now, tree)
         self._repair.progress(now, tree)
@@ -720,11 +780,11 @@ class Plumtree:
 
     def _receive_graft(self, _now: float, sender: str, graft: Graft) -> None:
         tree = self.trees.known(graft.origin, graft.incarnation)
-        if tree is None or not self.neighbours.takes(sender):
+        if tree is None or not self.neighbours.is_open(sender):
             return
         if tree.parent == sender:
             tree.parent = None
-        tree.heard[sender] = (graft.position, MAX_HOPS)
+        tree.heard[sender] = _Reported(graft.position, MAX_HOPS)
         if graft.position < tree.oldest_held:
             tree.children.pop(sender, None)
             self.neighbours.send(sender, Gone(tree.origin, tree.incarnation, tree.oldest_held))
@@ -738,8 +798,8 @@ class Plumtree:
         tree = self.trees.known(gone.origin, gone.incarnation)
         if tree is not None and gone.position > tree.expected and tree is not self.own:
             tree.gone[sender] = gone.position
-            position, hops = tree.heard.get(sender, NOTHING)
-            tree.heard[sender] = (max(gone.position, position), hops)
+            reported = tree.heard.get(sender, _NOTHING_REPORTED)
+            tree.heard[sender] = _Reported(max(gone.position, reported.position), reported.hops)
             self._repair.ask(now, tree)
 
     # -- positions -----------------------------------------------------------------------------------------------------
@@ -747,21 +807,24 @@ class Plumtree:
     def _receive_positions(self, now: float, sender: str, positions: Positions) -> None:
         kind = positions.kind
         is_hello = kind in (PositionsKind.HELLO, PositionsKind.STRANGER)
-        orphans = self.trees.remove_neighbour(sender) if is_hello else []  # the sender has forgotten this node
-        is_settled = kind in (PositionsKind.HELLO, PositionsKind.ANSWER)
+        # A node that greets has forgotten this node, so it is no longer a parent or a child.
+        orphans = self.trees.remove_neighbour(sender) if is_hello else []
+        is_from_older_node = kind in (PositionsKind.HELLO, PositionsKind.ANSWER)
         for entry in positions.entries:
-            if is_settled and self.is_new:
+            if is_from_older_node and self.is_new:
                 self._begin_at(now, entry)
             self._take_position(now, sender, entry)
         for tree in orphans:
             self._repair.orphaned(now, tree)
         if is_hello:
             reported = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
-            lacks = (p for p in self.trees.positions() if reported.get((p.origin, p.incarnation), 0) < p.position)
-            self.neighbours.send(
-                sender, Positions(PositionsKind.UPDATE if self.is_new else PositionsKind.ANSWER, tuple(lacks))
+            lacking = tuple(
+                own for own in self.trees.positions() if reported.get((own.origin, own.incarnation), 0) < own.position
             )
-        if is_settled:
+            # An ANSWER would tell the sender that this node is an older one.
+            reply_kind = PositionsKind.UPDATE if self.is_new else PositionsKind.ANSWER
+            self.neighbours.send(sender, Positions(reply_kind, lacking))
+        if is_from_older_node:
             self.is_new = False
 
     def _begin_at(self, now: float, entry: OriginPosition) -> None:
@@ -775,10 +838,10 @@ class Plumtree:
         origin = entry.origin
         incarnation = entry.incarnation
         hops = min(entry.hops, MAX_HOPS)
-        tree = self._stream_of(origin, incarnation, sender)
+        tree = self._tree_for(origin, incarnation, sender)
         if tree is None:
             return
-        tree.heard[sender] = (entry.position, hops)
+        tree.heard[sender] = _Reported(entry.position, hops)
         if tree is self.own:
             return
         if entry.position > tree.expected:
@@ -800,7 +863,8 @@ class Plumtree:
     def next_deadline(self) -> float | None:
         parts = (self._announcer, self._repair, self._hold)
         times = [part.next_deadline() for part in parts]
-        times.append(self._settled_at if self.is_new else None)
+        if self.is_new:
+            times.append(self._settled_at)
         return min((at for at in times if at is not None), default=None)
 
 
@@ -813,16 +877,15 @@ _RECEIVERS: Mapping[type[TreeMessage], Callable[[Plumtree, float, str, Any], Non
 }
 
 
-# -- neighbours --------------------------------------------------------------------------------------------------------
-
-
 class Rings:
     """The members on each ring of the membership, in an order that every node derives from their names."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
+        # Each ring is a sorted list of (position, name).
         self._rings: list[list[tuple[int, str]]] = [[] for _ in range(view.RINGS)]
         self._names: dict[str, None] = {}
-        self._unplaced: dict[str, None] = {}  # until the next walk, which a mesh without broadcasts never makes
+        # New members are sorted into the rings only at the next walk, which a mesh without broadcasts never makes.
+        self._unplaced: dict[str, None] = {}
         for name in names:
             self.add(name)
 
@@ -853,34 +916,42 @@ class Rings:
         self._unplaced.clear()
         for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
             at = bisect_left(ring, (position, name))
-            is_present = at < len(ring) and ring[at][1] == name
+            is_present = at < len(ring) and ring[at] == (position, name)
             own_entries = 1 if is_present else 0
             others = len(ring) - own_entries
             for start, direction in ((at + own_entries, 1), (at - 1, -1)):
-                yield (ring[(start + direction * i) % len(ring)][1] for i in range(min(steps, others)))
+                entries = (ring[(start + direction * step) % len(ring)] for step in range(min(steps, others)))
+                yield (member for _, member in entries)
 
 
-TRY_S: Final = 0.5  # at least, without an answer; then the next member is tried as well
-LONGEST_TRY_S: Final = 10.0  # however slow the answers of others were
-TRY_ANSWERS: Final = 3.0  # a member gets so many times as long as the last one has needed
-TRY_DECAY: Final = 0.75  # each quick answer shortens the wait to this fraction
-RETRY_S: Final = 5.0  # after a greeting with the shortest wait, a member that did not answer is tried again
-MAX_STEPS: Final = 128  # on one ring: with nine of ten members dead, one node in a million finds no neighbour
+# A greeted member has at least this long to answer. Then the next member on the ring is tried as well.
+TRY_S: Final = 0.5
+# The wait never exceeds this, however slowly other members have answered.
+LONGEST_TRY_S: Final = 10.0
+# The wait is this multiple of the time that the last answer took.
+TRY_ANSWERS: Final = 3.0
+# Each quick answer shortens the wait to this fraction.
+TRY_DECAY: Final = 0.75
+# A member that did not answer is greeted again after this time, plus whatever its wait exceeded ``TRY_S``.
+RETRY_S: Final = 5.0
+# A walk along a ring ends after this many members. With nine of ten members dead, one node in a million then finds no
+# neighbour.
+MAX_STEPS: Final = 128
 
 
 class _Candidate(Struct):
     """A member that this node has greeted, or that has greeted this node."""
 
-    at: float  # when it was greeted
-    try_s: float = 0.0  # how long it has to answer
+    greeted_at: float
+    try_s: float = 0.0  # The member has this long to answer.
     is_neighbour: bool = True
-    answers: bool = False
-    we_want: bool = False  # this node has greeted it, and has not sent a Leave since
-    wants_us: bool = False
+    has_answered: bool = False
+    we_want: bool = False  # This node has greeted the member, and has not sent a Leave since.
+    wants_us: bool = False  # The member has greeted this node, and has not sent a Leave since.
 
     @property
     def retry_at(self) -> float:
-        return self.at + self.try_s + RETRY_S - TRY_S
+        return self.greeted_at + self.try_s + RETRY_S - TRY_S
 
 
 class NeighbourChanges(Struct, frozen=True):
@@ -906,74 +977,79 @@ class Overlay:
         self,
         node_id: str,
         rings: Rings,
-        may_be: Callable[[str], bool] = lambda name: True,
+        is_eligible: Callable[[str], bool] = lambda name: True,
         *,
         first_try_s: float = TRY_S,
         min_try_s: float = TRY_S,
         longest_try_s: float = LONGEST_TRY_S,
     ) -> None:
-        """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
+        """Create the overlay of one node.
+
+        ``is_eligible`` tells whether a member can be a neighbour at all. ``first_try_s`` is the wait until the first
+        member has answered.
+        """
         self.try_s = first_try_s
         self._min_try_s = min_try_s
         self._longest_try_s = max(longest_try_s, first_try_s)
         self.node_id = node_id
         self._rings = rings
-        self._may_be = may_be
-        self._tried: dict[str, _Candidate] = {}
+        self._is_eligible = is_eligible
+        self._candidates: dict[str, _Candidate] = {}
         self._due: float | None = None
 
     # -- events from other nodes ---------------------------------------------------------------------------------------
 
     def heard(self, now: float, name: str) -> bool:
         """Record a message from a member. Returns whether it had been given up, and must be added and greeted again."""
-        tried = self._tried.get(name)
-        if tried is None or tried.answers:
+        candidate = self._candidates.get(name)
+        if candidate is None or candidate.has_answered:
             return False
-        self._answered(now, tried)
-        if tried.is_neighbour:
+        self._answered(now, candidate)
+        if candidate.is_neighbour:
             return False
-        tried.is_neighbour = tried.we_want = True
+        candidate.is_neighbour = candidate.we_want = True
         return True
 
     def greeted(self, now: float, name: str) -> bool:
         """Process a HELLO. Returns whether its sender must be added as a neighbour."""
-        tried = self._tried.get(name)
-        if tried is None:
-            tried = self._tried[name] = _Candidate(now, is_neighbour=False)
-        was_neighbour = tried.is_neighbour
-        tried.is_neighbour = True
-        tried.wants_us = True
-        self._answered(now, tried)
+        candidate = self._candidates.get(name)
+        if candidate is None:
+            candidate = self._candidates[name] = _Candidate(now, is_neighbour=False)
+        was_neighbour = candidate.is_neighbour
+        candidate.is_neighbour = True
+        candidate.wants_us = True
+        self._answered(now, candidate)
         return not was_neighbour
 
-    def _answered(self, now: float, tried: _Candidate) -> None:
-        if tried.try_s and not tried.answers:
-            needed_s = min(TRY_ANSWERS * (now - tried.at), self._longest_try_s)
+    def _answered(self, now: float, candidate: _Candidate) -> None:
+        if candidate.try_s and not candidate.has_answered:
+            needed_s = min(TRY_ANSWERS * (now - candidate.greeted_at), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
-            for other in self._tried.values():  # those that were greeted at the same time are probably as slow
-                if other.is_neighbour and not other.answers:
+            # The members that were greeted at the same time are probably just as slow.
+            for other in self._candidates.values():
+                if other.is_neighbour and not other.has_answered:
                     other.try_s = max(other.try_s, needed_s)
-        tried.answers = True
+        candidate.has_answered = True
         self._due = now
 
     def left(self, now: float, name: str) -> bool:
         """Process a Leave. Returns whether its sender is no longer a neighbour."""
-        tried = self._tried.get(name)
-        if tried is None or not tried.is_neighbour:
+        candidate = self._candidates.get(name)
+        if candidate is None or not candidate.is_neighbour:
             return False
-        tried.wants_us = False
-        if tried.we_want:
+        candidate.wants_us = False
+        if candidate.we_want:
             return False
-        del self._tried[name]
+        del self._candidates[name]
         self._due = now
         return True
 
     def down(self, now: float, name: str) -> bool:
         """Record a lost connection. Returns whether the member was a neighbour. It is tried again later."""
-        tried = self._tried.get(name)
-        if tried is None or not tried.is_neighbour:
+        candidate = self._candidates.get(name)
+        if candidate is None or not candidate.is_neighbour:
             return False
-        self._tried[name] = _Candidate(now, is_neighbour=False)
+        self._candidates[name] = _Candidate(now, is_neighbour=False)
         self._due = now
         return True
 
@@ -989,8 +1065,8 @@ class Overlay:
         wanted: dict[str, None] = {}
         for walk in self._rings.walks(self.node_id, MAX_STEPS):
             self._walk(now, walk, wanted, changes)
-        for name, tried in list(self._tried.items()):
-            self._reconcile_candidate(now, name, tried, name in wanted, changes)
+        for name, candidate in list(self._candidates.items()):
+            self._reconcile_candidate(now, name, candidate, name in wanted, changes)
         return changes
 
     def next_deadline(self) -> float | None:
@@ -1000,39 +1076,40 @@ class Overlay:
         """Walk up to the first member that answers, trying one member at a time."""
         is_trying = False
         for name in walk:
-            tried = self._tried.get(name)
-            if tried is not None and tried.answers:
+            candidate = self._candidates.get(name)
+            if candidate is not None and candidate.has_answered:
                 wanted[name] = None
                 return
-            if tried is not None and now < tried.at + tried.try_s:
+            if candidate is not None and now < candidate.greeted_at + candidate.try_s:
                 wanted[name] = None
                 is_trying = True
-                self.wait_until(tried.at + tried.try_s)
-            elif tried is not None and now < tried.retry_at:
-                self.wait_until(tried.retry_at)
-            elif not is_trying and self._may_be(name):
-                self._tried[name] = _Candidate(now, self.try_s, we_want=True)
+                self.wait_until(candidate.greeted_at + candidate.try_s)
+            elif candidate is not None and now < candidate.retry_at:
+                self.wait_until(candidate.retry_at)
+            elif not is_trying and self._is_eligible(name):
+                self._candidates[name] = _Candidate(now, self.try_s, we_want=True)
                 changes.greet.append(name)
                 wanted[name] = None
                 is_trying = True
                 self.wait_until(now + self.try_s)
 
     def _reconcile_candidate(
-        self, now: float, name: str, tried: _Candidate, is_wanted: bool, changes: NeighbourChanges
+        self, now: float, name: str, candidate: _Candidate, is_wanted: bool, changes: NeighbourChanges
     ) -> None:
         if name not in self._rings:
-            del self._tried[name]
-            if tried.is_neighbour:
+            del self._candidates[name]
+            if candidate.is_neighbour:
                 changes.drop.append(name)
-        elif tried.is_neighbour and not tried.answers and now >= tried.at + tried.try_s:
-            tried.is_neighbour = tried.we_want = False
-            changes.leave.append(name)  # it may have received the HELLO although it did not answer
-            changes.drop.append(name)
-        elif tried.answers and tried.we_want and not is_wanted:
-            tried.we_want = False
+        elif candidate.is_neighbour and not candidate.has_answered and now >= candidate.greeted_at + candidate.try_s:
+            candidate.is_neighbour = candidate.we_want = False
+            # The member may have received the HELLO although it did not answer.
             changes.leave.append(name)
-            if not tried.wants_us:
-                del self._tried[name]
+            changes.drop.append(name)
+        elif candidate.has_answered and candidate.we_want and not is_wanted:
+            candidate.we_want = False
+            changes.leave.append(name)
+            if not candidate.wants_us:
+                del self._candidates[name]
                 changes.drop.append(name)
 
     def wait_until(self, until: float) -> None:

@@ -36,12 +36,12 @@ class Reassembly:
     def __init__(self, max_message_bytes: int) -> None:
         self._max_message_bytes = max_message_bytes
         self._buffer = BytesIO()
-        self._total = 0  # of the unfinished message
-        self.abandoned = 0  # messages whose sender gave them up before their last chunk
+        self._total = 0  # The unfinished message will have this many bytes.
+        self.abandoned = 0  # Senders have given up this many messages before their last chunk.
 
     @property
     def held_bytes(self) -> int:
-        """Bytes of the unfinished message held now."""
+        """How many bytes of the unfinished message have arrived."""
         return self._buffer.tell()
 
     def check_total(self, total: int, kind: int = Kind.MESSAGE) -> None:
@@ -62,7 +62,8 @@ class Reassembly:
         """
         self.check_total(total, kind)
         if offset == 0 and len(chunk) == total:
-            return chunk  # in one piece: it may arrive between the chunks of another message
+            # A message in one piece may arrive between the chunks of another message.
+            return chunk
         if offset == 0:
             if self._buffer.tell():
                 self.abandoned += 1
@@ -75,23 +76,27 @@ class Reassembly:
                 "chunk_out_of_order",
                 f"a chunk at offset {offset} with {len(chunk)} bytes does not fit a message of {total} bytes",
             )
-        buffer.write(chunk)  # grown as chunks come, so that an announced size alone costs no memory
+        # The buffer grows as chunks arrive, so that an announced size alone costs no memory.
+        buffer.write(chunk)
         if buffer.tell() < total:
             return None
         self._buffer = BytesIO()
-        return buffer.getvalue()  # without a copy, which bytes of a bytearray would need
+        # ``getvalue`` makes no copy, unlike the conversion of a bytearray to bytes.
+        return buffer.getvalue()
 
 
-ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short against any probe
-# For records whose sender does not wait for their ack. It covers a thread hand-off or an fsync before the reply, and is
-# short against the time after which a peer counts as late.
+# An acknowledgement is delayed for this long, so that a reply can carry it. A probe comes much later.
+ACK_DELAY_S: Final = 0.001
+# This longer delay applies to records whose sender does not wait for the acknowledgement. It covers a thread hand-off
+# or an fsync before the reply, and is far below the time after which a peer counts as late.
 LONG_ACK_DELAY_S: Final = 0.01
 # An acknowledgement costs as much as a small frame. So a frame of messages that follows another within this time shares
 # its acknowledgement with those of the next such period. Three periods stay below the time after which a peer is late.
 SHARED_ACK_S: Final = 0.04
 # Only frames up to this size count as small. The senders on a congested link fill larger ones, and wait for each ack.
 SMALL_FRAME_BYTES: Final = 2048
-ACK_WINDOW_DIVISOR: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
+# Once an eighth of the window can be granted again, the acknowledgement is sent at once.
+ACK_WINDOW_DIVISOR: Final = 8
 
 
 class Verdict(enum.Enum):
@@ -102,7 +107,8 @@ class Verdict(enum.Enum):
     GAP = "gap"
 
 
-DELIVER: Final = Verdict.DELIVER  # an attribute of an enumeration costs 100 ns in CPython 3.11, a global none
+# Looking up an enum member costs 100 ns in CPython 3.11, so the hot path uses this global.
+DELIVER: Final = Verdict.DELIVER
 
 
 class ReceiveSession:
@@ -127,13 +133,17 @@ class ReceiveSession:
     def __init__(self, window_bytes: int) -> None:
         self.window = window_bytes
         self._ack_bytes = window_bytes // ACK_WINDOW_DIVISOR
-        self.expected = 1  # the number the next new record must have; also the cumulative ack
+        # The next new record must have this number, which is also the cumulative acknowledgement.
+        self.expected = 1
         self.received_bytes = 0
         self.consumed_bytes = 0
         self._unreported_bytes = 0
+        # If true, the next acknowledgement asks the peer to *rewind*: to resend everything from ``expected`` on.
         self._rewind = False
-        self._rewound_at = 0  # the expected number for which a rewind was last asked
-        self.ack_at: float | None = None  # when an ack must leave at the latest; None if none is due
+        # ``expected`` had this value when a rewind was last requested.
+        self._rewound_at = 0
+        # An acknowledgement must be sent by this time. None means that there is nothing to acknowledge.
+        self.ack_at: float | None = None
 
     @property
     def limit(self) -> int:
@@ -145,7 +155,8 @@ class ReceiveSession:
         if first == self.expected:
             self.expected = first + count
             self.received_bytes += size
-            if self.ack_at is None:  # ``consumed`` follows, and may shorten the delay
+            # The caller calls ``consumed`` next, which may shorten this delay.
+            if self.ack_at is None:
                 self.ack_at = now + ack_delay_s
             return DELIVER
         if first > self.expected:
@@ -180,7 +191,8 @@ class ReceiveSession:
         if self._unreported_bytes >= self._ack_bytes:
             ack_delay_s = 0.0
         elif self._unreported_bytes >= MEASURED_BYTES:
-            ack_delay_s = ACK_DELAY_S  # the sender's congestion control times this ack
+            # The sender's congestion control measures the delay of this acknowledgement.
+            ack_delay_s = ACK_DELAY_S
         if self.ack_at is None or now + ack_delay_s < self.ack_at:
             self.ack_at = now + ack_delay_s
 
@@ -189,7 +201,7 @@ class ReceiveSession:
         return self.ack_at is not None and now >= self.ack_at
 
     def take_ack(self) -> tuple[int, int, bool]:
-        """``(ack, limit, rewind)`` for a frame that leaves now."""
+        """Return ``(ack, limit, rewind)`` for a frame that is about to be sent, and stop the acknowledgement timer."""
         rewind = self._rewind
         self._rewind = False
         self._unreported_bytes = 0
@@ -201,7 +213,7 @@ class ReceiveSession:
         return self.ack_at
 
     def _ask_rewind(self, now: float) -> None:
-        # Once for each gap: the frames that follow it must not each ask for everything again.
+        # Ask only once for each gap. Otherwise, every frame after the gap would request everything again.
         if self._rewound_at == self.expected:
             return
         self._rewound_at = self.expected
@@ -209,7 +221,9 @@ class ReceiveSession:
         self.ack_at = now
 
 
-PROBE_WAIT: Final = Backoff(0.2, 3.0)  # many round trips on any LAN; a WAN merely probes once too often
+# The peer is probed after this long without an acknowledgement. That is many round trips on a LAN, and on a WAN it
+# costs at most an unnecessary probe.
+PROBE_WAIT: Final = Backoff(0.2, 3.0)
 
 
 class UnacknowledgedFrame(Struct):
@@ -264,12 +278,12 @@ class SendSession:
     )
 
     def __init__(self, initial_credit_bytes: int) -> None:
-        self.next_record = 1  # the number the next record gets
-        self.acked = 1  # the peer has acknowledged every record below this
+        self.next_record = 1
+        self.acked = 1  # The peer has acknowledged every record below this number.
         self.sent_bytes = 0
-        self.limit = initial_credit_bytes  # the peer lets sent_bytes grow to this
+        self.limit = initial_credit_bytes  # The peer's credit lets ``sent_bytes`` grow to this value.
         self.held: deque[UnacknowledgedFrame] = deque()
-        self.in_flight_bytes = 0  # of the held frames
+        self.in_flight_bytes = 0  # The held frames have this total size.
         self.congestion = CongestionWindow()
         self._probe_at: float | None = None
         self._probe_wait_s = PROBE_WAIT.first_s
@@ -342,13 +356,15 @@ class SendSession:
                 )
             # A peer that acknowledges late is probed later, because each probe would add to its backlog.
             is_late = 2 * (now - committed_at) > PROBE_WAIT.first_s and ack > self._resent_below
-            self._probe_wait_s = wait_s = PROBE_WAIT.longer(now - committed_at) if is_late else PROBE_WAIT.first_s
+            wait_s = PROBE_WAIT.longer(now - committed_at) if is_late else PROBE_WAIT.first_s
+            self._probe_wait_s = wait_s
             self._probe_at = now + wait_s if held else None
             if self.congestion.measured:
                 self.congestion.acknowledged(now, ack, peer_ms / 1000)
         if not rewind:
             return _NOTHING
         if ack == 1 and self.acked > 1:
+            # The peer asks for records that it had acknowledged, so it has lost its state.
             return (ReplaceSession(),)
         return self._resend() if ack == self.acked and self.held else _NOTHING
 
@@ -394,17 +410,25 @@ class SessionMatch(enum.Enum):
     """How a frame's sessions relate to those that this side knows."""
 
     CURRENT = "current"
-    FIRST = "first"  # the peer has just begun this session; its previous one, if any, is over
-    NEW_PROCESS = "new_process"  # as FIRST, from a process that does not know our session: begin a new one too
-    STALE = "stale"  # the session is over: drop the frame
-    FORGOTTEN = "forgotten"  # an earlier process of this node received the session's first records: answer RESET
+    # The peer has just begun this session. Its previous session, if any, is over.
+    FIRST = "first"
+    # Like FIRST, but the peer is a new process that does not know our session. This node must begin a new one too.
+    NEW_PROCESS = "new_process"
+    # The session is over, so the frame must be dropped.
+    STALE = "stale"
+    # An earlier process of this node received the session's first records. This node must answer with RESET.
+    FORGOTTEN = "forgotten"
 
 
 def match_session(own: int, remote: int, sender: int, receiver: int, *, is_over: bool = False) -> SessionMatch:
-    """Classify a frame from the peer's session ``sender`` that acknowledges our session ``receiver`` (0: unknown).
+    """Classify a frame by its session numbers.
 
-    ``own`` is our sending session, ``remote`` the peer's as far as we know it (0 before its first). ``is_over``: the
-    process that had the session ``remote`` has ended, and ``own`` was begun for its successor.
+    Args:
+        own: This node's sending session.
+        remote: The peer's last known session, or 0 before its first frame.
+        sender: The session that the frame's records belong to.
+        receiver: The session of this node that the frame acknowledges, or 0 if the peer knows none.
+        is_over: The process that had the session ``remote`` has ended, and ``own`` was begun for its successor.
     """
     if sender < remote:
         return SessionMatch.STALE

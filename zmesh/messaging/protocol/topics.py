@@ -31,16 +31,18 @@ from zmesh.base.model import Encoding
 # so its frames are held as long as they take no more than half of the room.
 
 LAG_LIMIT_S: Final = 5.0
-CONNECT_LIMIT_S: Final = 10.0  # an invited node has this much longer, because it must find and dial the publisher first
-TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
+# An invited node has this much longer, because it must find and dial the publisher first.
+CONNECT_LIMIT_S: Final = 10.0
+# A subscriber that is behind and silent for this long is sent the topic's position, in a TAIL signal.
+TAIL_WAIT: Final = Backoff(0.2, 2.0)
 # That signal makes a subscriber ask for everything it lacks, so frames that are only slow to arrive would cross their
 # path twice. The first one therefore also waits as long as the held frames take at this rate, up to this limit.
 SLOW_PATH_BYTES_PER_S: Final = 64_000
-MAX_TRANSIT_S: Final = 3.0  # a lost frame must be repaired well within ``LAG_LIMIT_S``
-# half of the publish socket's high-water mark, so that the socket has not dropped a held frame
+MAX_TRANSIT_S: Final = 3.0  # A lost frame must be repaired well within ``LAG_LIMIT_S``.
+# The limit is half of the publish socket's high-water mark, so that the socket never drops a held frame.
 MAX_HELD_FRAMES: Final = 512
-# A subscriber that keeps falling behind still gets what it has missed, up to so many frames and this part of the
-# window.
+# A subscriber that keeps falling behind still gets what it has missed, if that is at most this many frames and a
+# sixteenth of the window.
 MAX_LATE_FRAMES: Final = 32
 LATE_WINDOW_DIVISOR: Final = 16
 
@@ -48,9 +50,9 @@ LATE_WINDOW_DIVISOR: Final = 16
 class PublisherSignal(enum.Enum):
     """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has their numbers on the wire."""
 
-    SUBSCRIBED = "subscribed"
-    TAIL = "tail"
-    GONE = "gone"
+    SUBSCRIBED = "subscribed"  # The subscription begins at the position.
+    TAIL = "tail"  # Everything below the position has been published.
+    GONE = "gone"  # Nothing below the position can be sent again.
 
 
 class NotifySubscriber(Struct, frozen=True):
@@ -66,7 +68,8 @@ class LargeFrame(Struct, frozen=True):
 
     first: int
     priority: int
-    head: bytes  # the frame, with an empty payload
+    # ``head`` is the encoded frame with an empty payload, and ``body`` is the payload.
+    head: bytes
     body: bytes
 
     def __len__(self) -> int:
@@ -96,26 +99,30 @@ class HeldFrame(Struct, gc=False):
     count: int
     data: bytes | LargeFrame
     at: float
-    group: str = ""  # set only in the history of a publisher, which has the frames of all groups
+    # The group is set only in a publisher's history, which has the frames of all groups.
+    group: str = ""
 
 
 class _Subscriber(Struct):
-    position: int  # it has every record below this
+    """What the publisher knows about one subscribing node."""
+
+    position: int  # The node has every message below this number.
     progress_at: float
-    tail_at: float
+    tail_at: float  # The next TAIL signal is due at this time, unless the node catches up.
     tail_wait_s: float = TAIL_WAIT.first_s
-    lagging: bool = False
-    has_skipped: bool = False  # It was told that messages are gone, and has reported no position since.
-    is_listening: bool = True  # its subscription has arrived at the publish socket
-    is_by_pattern: bool = False  # it subscribed by a pattern, and may not know that this topic exists
-    is_invited: bool = False  # only its record says that it may subscribe
+    lagging: bool = False  # Publishing no longer waits for the node.
+    has_skipped: bool = False  # The node was told that messages are gone, and has reported no position since.
+    is_listening: bool = True  # The node's subscription has arrived at the publish socket.
+    is_by_pattern: bool = False  # The node subscribed by a pattern, and may not know that this topic exists.
+    is_invited: bool = False  # The node has not subscribed yet, but its registry record says that it may.
 
 
 class PastTopic(Struct, frozen=True):
     """The remains of a forgotten topic, so that it can continue where it ended."""
 
     next_record: int = 1
-    listeners: tuple[str, ...] = ()  # nodes that received it by a pattern
+    # These nodes received the topic by a pattern.
+    listeners: tuple[str, ...] = ()
 
 
 class TopicPublisher:
@@ -126,9 +133,9 @@ class TopicPublisher:
     """
 
     __slots__ = (
+        "_are_all_listening",
         "_away",
         "_held",
-        "_is_listened_to",
         "_lag_s",
         "_past",
         "_window",
@@ -145,13 +152,17 @@ class TopicPublisher:
         least_wait_s: float = 0.0,
         away: Collection[str] = (),
     ) -> None:
-        """``away`` has the nodes that are dead or have left. Call ``release`` when one is added."""
+        """Create a topic, or continue the one that ``past`` describes.
+
+        ``away`` is a live collection of the nodes that are dead or have left. Call ``release`` when one is added.
+        """
         self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
         self._held: deque[HeldFrame] = deque()
         self.subscribers: dict[str, _Subscriber] = {}
-        self._is_listened_to = True  # every subscriber's subscription has arrived, as far as is known
+        # While this is false, some subscriptions may not have reached the publish socket: see ``send_directly``.
+        self._are_all_listening = True
         self.held_bytes = 0
         self.next_record = past.next_record
         self.was_published_to = False
@@ -160,7 +171,9 @@ class TopicPublisher:
     @property
     def room_bytes(self) -> int:
         """How many bytes may be published before the slowest subscriber must catch up."""
-        return self._window - self.held_bytes if len(self._held) < MAX_HELD_FRAMES else 0
+        if len(self._held) >= MAX_HELD_FRAMES:
+            return 0
+        return self._window - self.held_bytes
 
     @property
     def has_subscribers(self) -> bool:
@@ -207,8 +220,10 @@ class TopicPublisher:
     def large_at(self, position: int) -> LargeFrame | None:
         """The held frame with this number, if it is a large one."""
         for held in self._held:
+            if held.first == position and isinstance(held.data, LargeFrame):
+                return held.data
             if held.first >= position:
-                return held.data if held.first == position and isinstance(held.data, LargeFrame) else None
+                break
         return None
 
     def keep_waiting(self, now: float, node_id: str) -> None:
@@ -223,8 +238,10 @@ class TopicPublisher:
         """Hold a published frame of ``count`` messages. Returns copies for subscribers that do not listen yet."""
         is_waited_for = False
         for subscriber in self.subscribers.values():
-            is_waited_for |= not subscriber.lagging
-            if subscriber.position == self.next_record:  # it had everything: its time to answer starts now
+            if not subscriber.lagging:
+                is_waited_for = True
+            # If the subscriber had everything until now, its time to answer starts now.
+            if subscriber.position == self.next_record:
                 subscriber.progress_at = now
                 subscriber.tail_at = now + TAIL_WAIT.first_s
         if is_waited_for:
@@ -234,7 +251,7 @@ class TopicPublisher:
         self.was_published_to = True
         if self._away:
             self.release()
-        if not self._is_listened_to:
+        if not self._are_all_listening:
             return self.send_directly(data)
         return ()
 
@@ -260,7 +277,8 @@ class TopicPublisher:
             position = self.next_record if subscriber is None else subscriber.position
             subscriber = _Subscriber(position, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
             self.subscribers[node_id] = subscriber
-            self._is_listened_to &= is_listening
+            if not is_listening:
+                self._are_all_listening = False
         subscriber.is_by_pattern = True
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position),)
 
@@ -377,7 +395,10 @@ class TopicPublisher:
         return min((*map(self._tail_due, waiting), *lag_ends), default=None)
 
     def _lag_at(self, subscriber: _Subscriber) -> float:
-        return subscriber.progress_at + self._lag_s + (CONNECT_LIMIT_S if subscriber.is_invited else 0.0)
+        lag_at = subscriber.progress_at + self._lag_s
+        if subscriber.is_invited:
+            lag_at += CONNECT_LIMIT_S
+        return lag_at
 
     def _tail_due(self, subscriber: _Subscriber) -> float:
         """When to remind a subscriber: not while its frames may still be crossing a slow path."""
@@ -387,12 +408,16 @@ class TopicPublisher:
         return max(subscriber.tail_at, subscriber.progress_at + transit_s)
 
     def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
+        """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
         unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
-        self._is_listened_to = not unreached
+        self._are_all_listening = not unreached
         return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
 
     def _subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
-        """A node that reports a position is subscribed. If it is unknown, an old unsubscribe arrived late: add it."""
+        """Return the subscriber that has reported ``position``.
+
+        An unknown node is added, because it must have been removed by an old unsubscribe that arrived late.
+        """
         subscriber = self.subscribers.get(node_id)
         if subscriber is None:
             position = min(position, self.next_record)
@@ -417,17 +442,23 @@ class TopicPublisher:
 
 # -- the subscriber: one topic of one incarnation of one publisher -----------------------------------------------------
 
-GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so only a gap that lasts this long is real
-# between two requests for the same repair; it grows because each request makes a busy publisher send everything again
+# A link may overtake the publish socket, so only a gap that lasts this long is real.
+GAP_WAIT_S: Final = 0.05
+# Requests for the same repair back off, because each one makes a busy publisher send everything again.
 REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
 # After a TAIL, the frames of that publisher share no acknowledgements for this long.
 PROMPT_POSITIONS_S: Final = 1.0
-POSITION_WINDOW_DIVISOR: Final = 16  # the position is reported at once after this part of the window
-ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
-# received after a gap, and at most a window and a frame in all; further ones are dropped and requested again
+# The position is reported without that delay once a sixteenth of the window is unreported.
+POSITION_WINDOW_DIVISOR: Final = 16
+# New frames are dropped while handlers hold this many windows. A publisher that still waits for this node never fills
+# more than one and a half.
+ROOM_WINDOWS: Final = 2
+# After a gap, this many frames are buffered, up to a window and a frame in size. Further frames are dropped, and
+# requested again.
 MAX_BUFFERED_FRAMES: Final = 128
-URGENT_BYTES: Final = 256 * 1024  # of urgent messages, which agents get beyond their room
+# Agents get this many bytes of urgent messages even if they have no room.
+URGENT_BYTES: Final = 256 * 1024
 
 T = TypeVar("T")
 
@@ -460,6 +491,14 @@ class ReportPosition(Struct, frozen=True):
 SubscriberEffect = Deliver[T] | Lost | Overtaken | ReportPosition
 
 
+class _BufferedFrame(Struct, Generic[T]):
+    """A frame that has arrived after a gap. ``frame`` is None if it was urgent, and has been delivered already."""
+
+    count: int
+    size: int
+    frame: T | None
+
+
 class TopicSubscriber(Generic[T]):
     """The subscriber's side of one topic: puts frames in order, detects gaps, and requests repairs.
 
@@ -488,16 +527,19 @@ class TopicSubscriber(Generic[T]):
 
     def __init__(self, window_bytes: int) -> None:
         self._window = window_bytes
-        self.expected: int | None = None  # the next message; None until the publisher has answered the subscription
-        self.handlers = 1  # the number of agents that get each message
-        self.held_bytes = 0  # delivered to handlers that have not finished with them
-        self.known_end = 0  # the publisher has published everything below this
-        self._buffered: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
-        self._urgent_bytes = 0  # taken since there was no room
+        # The number of the next message, or None until the publisher has answered the subscription.
+        self.expected: int | None = None
+        self.handlers = 1  # This many agents get each message.
+        self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
+        self.known_end = 0  # The publisher has published everything below this number.
+        self._buffered: dict[int, _BufferedFrame[T]] = {}  # The key is the number of a frame's first message.
+        self._urgent_bytes = 0  # This much was delivered since the handlers ran out of room.
         self._buffered_bytes = 0
-        self._overflowed_below = 0  # This is the end of the last frame that was dropped because there was no room.
+        # The last frame that was dropped for lack of room ended at this number.
+        self._overflowed_below = 0
         self._repair_at: float | None = None
-        self._repair_end = 0  # ``known_end`` at the last request
+        # ``known_end`` had this value when a repair was last requested.
+        self._repair_end = 0
         self._repair_wait_s = REPAIR_WAIT.first_s
         self._position_at: float | None = None
         self._unreported_bytes = 0
@@ -519,14 +561,15 @@ class TopicSubscriber(Generic[T]):
             self._watch_gap(now)
             return []
         if first < self.expected:
-            return []  # a repair has delivered it already
+            # A repair has delivered the frame already.
+            return []
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._advance(now, first + count, size)
         self._deliver_buffered(now, effects)
         return effects
 
     def take_next(self, now: float, first: int, count: int, size: int) -> bool:
-        """``receive`` for the usual frame: the next one, with none behind it and handlers that keep up.
+        """Try the fast path of ``receive``: the frame is the next and newest one, and the handlers keep up.
 
         Returns True if it must be delivered. Otherwise nothing has changed.
         """
@@ -539,22 +582,27 @@ class TopicSubscriber(Generic[T]):
     def receive_urgent(
         self, now: float, first: int, count: int, size: int, frame: T, after: int
     ) -> list[SubscriberEffect[T]]:
-        """Like ``receive``, for a frame that overtakes all but ``after``, the last one of its priority or above.
+        """Like ``receive``, for an urgent frame, which may overtake frames of lower priority.
 
-        It is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
+        ``after`` is the number of the previous frame of the same or a higher priority, which must be delivered first.
+        The frame is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
         """
         expected = self.expected
         buffered = self._buffered
-        if expected is None or first < expected or (first in buffered and buffered[first][2] is None):
+        if expected is None or first < expected or (first in buffered and buffered[first].frame is None):
             return self.receive(now, first, count, size, frame)
-        is_next = after < expected or (after in buffered and buffered[after][2] is None)
-        is_over = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
-        if not is_next or is_over or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
+        is_next = after < expected or (after in buffered and buffered[after].frame is None)
+        exceeds_reserve = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
+        if not is_next or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
-        self._urgent_bytes = self._urgent_bytes + size if self._has_no_room else 0
+        if self._has_no_room:
+            self._urgent_bytes += size
+        else:
+            self._urgent_bytes = 0
         self.known_end = max(self.known_end, first + count)
-        self._buffered_bytes -= buffered[first][1] if first in buffered else 0
-        buffered[first] = (count, 0, None)
+        if first in buffered:
+            self._buffered_bytes -= buffered[first].size
+        buffered[first] = _BufferedFrame(count, size=0, frame=None)
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._deliver_buffered(now, effects)
         return effects
@@ -585,7 +633,7 @@ class TopicSubscriber(Generic[T]):
         """
         effects: list[SubscriberEffect[T]] = []
         while self.expected is not None and self.expected < position:
-            hole_end = min(position, *self._buffered) if self._buffered else position
+            hole_end = min([position, *self._buffered])
             effects.append(Lost(hole_end - self.expected))
             self._advance(now, hole_end, 0)
             self._deliver_buffered(now, effects)
@@ -601,6 +649,7 @@ class TopicSubscriber(Generic[T]):
         return number < self._overflowed_below
 
     def released(self, now: float, size: int) -> None:
+        """Record that handlers have finished with ``size`` bytes."""
         self.held_bytes -= size
         if self._position_at is None:
             self._position_at = now
@@ -660,7 +709,8 @@ class TopicSubscriber(Generic[T]):
     def _advance(self, now: float, expected: int, size: int) -> None:
         self.expected = expected
         if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
-            self._repair_at = now + (self._repair_wait_s if expected < self._repair_end else GAP_WAIT_S)
+            wait_s = self._repair_wait_s if expected < self._repair_end else GAP_WAIT_S
+            self._repair_at = now + wait_s
         self._unreported_bytes += size
         self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
         if self.is_report_due:
@@ -671,14 +721,14 @@ class TopicSubscriber(Generic[T]):
     def _start_of_contiguous(self, end: int) -> int:
         """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
         for first in sorted(self._buffered, reverse=True):
-            if first + self._buffered[first][0] == end:
+            if first + self._buffered[first].count == end:
                 end = first
         return end
 
     def _buffer(self, first: int, count: int, size: int, frame: T) -> None:
         has_room = len(self._buffered) < MAX_BUFFERED_FRAMES and self._buffered_bytes < self._window
         if has_room and first not in self._buffered:
-            self._buffered[first] = (count, size, frame)
+            self._buffered[first] = _BufferedFrame(count, size, frame)
             self._buffered_bytes += size
 
     def _deliver_buffered(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
@@ -686,11 +736,15 @@ class TopicSubscriber(Generic[T]):
             first = min(self._buffered)
             if first > (self.expected or 0):
                 break
-            count, size, frame = self._buffered.pop(first)
-            self._buffered_bytes -= size
-            if first == self.expected:  # otherwise it overlaps another frame, which no correct publisher sends
-                effects.append(Overtaken(count) if frame is None else Deliver(frame))
-                self._advance(now, first + count, size)
+            buffered = self._buffered.pop(first)
+            self._buffered_bytes -= buffered.size
+            # A frame that begins earlier overlaps another one, which no correct publisher sends.
+            if first == self.expected:
+                if buffered.frame is None:
+                    effects.append(Overtaken(buffered.count))
+                else:
+                    effects.append(Deliver(buffered.frame))
+                self._advance(now, first + buffered.count, buffered.size)
         self._watch_gap(now)
 
     def _watch_gap(self, now: float) -> None:
@@ -702,8 +756,10 @@ class TopicSubscriber(Generic[T]):
 
 # -- retained messages: the last ones of each key, for agents that join late -------------------------------------------
 
-PAGE_BYTES: Final = 256 * 1024  # of one answer: well below the limit of a part, and a millisecond of either loop
-RECORD_BYTES: Final = 200  # overhead of a record beside its payload and key
+# A page of this size is well below the limit of a frame, and takes each event loop about a millisecond.
+PAGE_BYTES: Final = 256 * 1024
+# Each record counts as this many bytes more than its payload and key.
+RECORD_BYTES: Final = 200
 
 
 class RetainedMessage(Struct, frozen=True):
@@ -715,7 +771,8 @@ class RetainedMessage(Struct, frozen=True):
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
-    classes: str = ""  # the value of its ``CLASSES_HEADER``
+    # The value of the message's ``CLASSES_HEADER``.
+    classes: str = ""
 
     @property
     def size(self) -> int:
@@ -739,10 +796,11 @@ class RetainedStore:
         self.last = last
         self._limit_bytes = limit_bytes
         self._max_keys = max_keys
-        self._records: OrderedDict[int, RetainedMessage] = OrderedDict()  # in the order of their numbers
+        # The records are in the order of their numbers, which are the keys.
+        self._records: OrderedDict[int, RetainedMessage] = OrderedDict()
         self._by_key: dict[str, deque[int]] = {}
-        self.size = 0  # approximate, in bytes
-        self.evicted = 0  # records removed because of a limit on bytes or keys
+        self.size = 0  # The records take about this many bytes.
+        self.evicted = 0  # This many records were removed because of the limit on bytes or keys.
 
     def __len__(self) -> int:
         return len(self._records)
@@ -759,7 +817,10 @@ class RetainedStore:
             self._evict_oldest()
 
     def last_of(self, key: str) -> RetainedMessage | None:
-        return self._records[self._by_key[key][-1]] if key in self._by_key else None
+        if key not in self._by_key:
+            return None
+        newest = self._by_key[key][-1]
+        return self._records[newest]
 
     def discard(self, key: str, until: int) -> None:
         """Remove a key's records up to and including number ``until``."""
@@ -800,7 +861,8 @@ class RetainedStore:
         self.size -= record.size
         self.evicted += 1
         numbers = self._by_key[record.key]
-        numbers.popleft()  # the oldest record of all is also the oldest of its key
+        # The oldest record of all is also the oldest of its key.
+        numbers.popleft()
         if not numbers:
             del self._by_key[record.key]
 
@@ -815,8 +877,10 @@ class RetainedStore:
 # They arrive live, and are also the ones that the publisher retains then. ``retained_until`` is the number up to which
 # that holds.
 
-ASK_AGAIN: Final = Backoff(0.5, 2.0)  # without an answer
-GIVE_UP_S: Final = 10.0  # without any answer: then the live messages are delivered
+# A request without an answer is repeated with this backoff.
+ASK_AGAIN: Final = Backoff(0.5, 2.0)
+# If a page has not arrived after this time, the replay fails, and the live messages are delivered.
+GIVE_UP_S: Final = 10.0
 
 
 class ReplayRequest(Struct, frozen=True):
@@ -843,17 +907,22 @@ class ReplayMachine:
     )
 
     def __init__(self, last: int) -> None:
-        """``last``: how many messages to fetch, at least one."""
+        """Prepare to fetch the ``last`` newest messages. ``last`` is at least 1."""
         self._last = last
-        self.next_first: int | None = None  # first number of the wanted page; None until the first page has arrived
+        # The next page begins at this number, which is unknown until the first page has arrived.
+        self.next_first: int | None = None
         self._ask_at: float | None = None
-        self.give_up_at: float | None = None  # set when a page is asked for the first time
+        # This deadline is set when a page is first requested.
+        self.give_up_at: float | None = None
         self._wait_s = ASK_AGAIN.first_s
         self.live_from: int | None = None
-        self.retained_until = 0  # all messages below this were published before the publisher's first answer
-        self.held_bytes = 0  # of retained messages that the handler has not finished
+        # All messages below this number were published before the publisher's first answer.
+        self.retained_until = 0
+        # The handler has yet to finish this many bytes of retained messages.
+        self.held_bytes = 0
         self.is_done = False
-        self.has_failed = False  # done without all messages: the publisher has not answered
+        # If true, messages are missing because the publisher has not answered.
+        self.has_failed = False
 
     def begin(self, now: float, live_from: int) -> None:
         """Start fetching. Live messages begin at ``live_from``; if that is 1, no earlier message exists."""
@@ -861,12 +930,13 @@ class ReplayMachine:
         if live_from <= 1:
             self.is_done = True
             return
-        self._want(now)
+        self._want_next_page(now)
 
     def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
-        """Process a page; ``last`` repeats the request's. Returns the records for the agent."""
-        is_wanted = page.first == self.next_first if last == 0 else (self.next_first is None and last == self._last)
-        if self.is_done or self.live_from is None or not is_wanted or page.until < page.first:
+        """Process a page, and return the records for the agent. ``last`` is that of the request that it answers."""
+        is_first_page = self.next_first is None and last != 0 and last == self._last
+        is_next_page = last == 0 and page.first == self.next_first
+        if self.is_done or self.live_from is None or not (is_first_page or is_next_page) or page.until < page.first:
             return ()
         if self.next_first is None and page.records:
             self.retained_until = page.until
@@ -875,7 +945,7 @@ class ReplayMachine:
             self.is_done = True
             self._ask_at = None
         else:
-            self._want(now)
+            self._want_next_page(now)
         return [record for record in page.records if record.number < self.live_from]
 
     def released(self, size: int) -> None:
@@ -892,12 +962,14 @@ class ReplayMachine:
             return None
         self._ask_at = now + self._wait_s
         self._wait_s = ASK_AGAIN.longer(self._wait_s)
-        return ReplayRequest(self._last, 0) if self.next_first is None else ReplayRequest(0, self.next_first)
+        if self.next_first is None:
+            return ReplayRequest(last=self._last, first=0)
+        return ReplayRequest(last=0, first=self.next_first)
 
     def next_deadline(self) -> float | None:
         return None if self.held_bytes > PAGE_BYTES // 2 else self._ask_at
 
-    def _want(self, now: float) -> None:
+    def _want_next_page(self, now: float) -> None:
         self._ask_at = now
         self._wait_s = ASK_AGAIN.first_s
         self.give_up_at = None

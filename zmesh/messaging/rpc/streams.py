@@ -31,11 +31,15 @@ from zmesh.messaging.validation import check_destination
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
-WINDOW_BYTES: Final = 1024 * 1024  # of items that a consumer has not taken; a link begins with as much credit
-RETRY_S: Final = 0.05  # between attempts to resume a stream whose node was lost
+# The handler may be this many bytes ahead of the reader. A link begins with as much credit.
+WINDOW_BYTES: Final = 1024 * 1024
+# The delay between two attempts to resume a stream whose node was lost.
+RETRY_S: Final = 0.05
 
 
 class _Attempt(NamedTuple):
+    """One request for the stream. ``opened`` has its final outcome, and ``followed`` its items and timeouts."""
+
     agent_id: int
     opened: OpenRequest
     followed: FollowedRequest
@@ -74,13 +78,16 @@ class Stream:
         self._resume = resume
         self._tried: list[Destination] = []
         # The capability, if another of its agents may be asked when a node is late.
-        self._detour = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
-        self._next_agent: int | None = None  # to be asked now, because the node of the present one is late
-        self._earlier: _Attempt | None = None  # on a late node; it stays open until the present agent has an item
+        self._failover_capability = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
+        # If set, this agent is asked next, because the node of the current agent is late.
+        self._next_agent: int | None = None
+        # The attempt on a late node stays open until the current agent has delivered an item.
+        self._earlier: _Attempt | None = None
         self._agent_id = 0
         self._opened: OpenRequest | None = None
         self._is_over = False
-        self._span: Span | None = None  # from the first attempt to the end, where the program traces
+        # If the program uses tracing, one span covers all attempts.
+        self._span: Span | None = None
 
     @property
     def count(self) -> int:
@@ -88,7 +95,7 @@ class Stream:
         return self._followed.sink.taken_items if self._followed.sink is not None else 0
 
     @property
-    def _came(self) -> int:
+    def _items_received(self) -> int:
         return self._followed.offset or 0
 
     def __aiter__(self) -> Self:
@@ -136,11 +143,12 @@ class Stream:
             self._opened = await self._recover_from(error)
 
     async def _wait(self) -> None:
+        """Wait until the current or the earlier attempt has an item or an outcome, or until the node is late."""
         followed = self._followed
         earlier = self._earlier
         if self._opened is not None and self._opened.future.done():
             return
-        watchers = self._requester.router.slow_peers.watchers if self._detour is not None else {}
+        watchers = self._requester.router.slow_peers.watchers if self._failover_capability is not None else {}
         followed.waiter = self._runtime.loop.create_future()
         if earlier is not None:
             earlier.followed.waiter = followed.waiter
@@ -156,14 +164,20 @@ class Stream:
     # -- a node that is late -------------------------------------------------------------------------------------------
 
     def _check_late(self) -> None:
+        """If the current agent's node is late, choose another agent, and wake the reader so that it asks that one."""
         opened = self._opened
-        detour = self._detour
-        if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
+        capability = self._failover_capability
+        if (
+            opened is None
+            or capability is None
+            or (self._items_received and not self._resume)
+            or self._next_agent is not None
+        ):
             return
         router = self._requester.router
         outbox = opened.route.outbox
         if router.slow_peers.is_late(outbox, outbox.number_of(opened)):
-            self._next_agent = router.choose_punctual(detour, self._requester.agent_id)
+            self._next_agent = router.choose_punctual(capability, self._requester.agent_id)
             if self._next_agent is not None:
                 self._followed.wake()
 
@@ -180,7 +194,8 @@ class Stream:
         elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
             self._go_back(earlier)
         elif earlier is not None and opened.future.done():
-            self._detour = None  # the other agent has failed, perhaps because it cannot resume
+            # The other agent has failed, perhaps because it cannot resume, so try no further ones.
+            self._failover_capability = None
             self._go_back(earlier)
         elif agent_id is not None and not opened.future.done():
             await self._ask_instead(agent_id, opened)
@@ -192,7 +207,8 @@ class Stream:
             other = await self._open_at(agent_id, followed)
         except NetworkError:
             return
-        if late.items or opened.future.done():  # while this waited for credit
+        # The late node may have answered while the new request waited for credit.
+        if late.items or opened.future.done():
             self._requests.give_up(other)
             return
         if self._earlier is None:
@@ -227,11 +243,14 @@ class Stream:
 
     async def _ask(self) -> OpenRequest:
         check_destination(self._to)
-        self._agent_id = await self._choose(self._to) if isinstance(self._to, Capability) else self._to
+        if isinstance(self._to, Capability):
+            self._agent_id = await self._choose(self._to)
+        else:
+            self._agent_id = self._to
         return await self._open_at(self._agent_id, self._followed)
 
     async def _choose(self, to: Capability) -> int:
-        """Another agent with each call, until all have been asked. Raises ``UnknownAgent``."""
+        """Choose an agent that has not been asked yet. Raises ``UnknownAgent`` if there is none."""
         requester = self._requester
         now = self._runtime.clock()
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
@@ -244,13 +263,14 @@ class Stream:
                 )
                 self._followed.until = self._runtime.clock() + left_s
         except UnknownAgent:
-            self._tried.clear()  # an agent that returns may be asked again
+            # An agent that comes back may be asked again.
+            self._tried.clear()
             raise
         self._tried.append(chosen)
         return chosen.agent_id
 
     async def _open_at(self, agent_id: int, followed: FollowedRequest) -> OpenRequest:
-        """Request the items behind those that have arrived. Raises as ``Agent.request`` does."""
+        """Request the items that have not arrived yet. Raises the same errors as ``Agent.request``."""
         left_s = followed.until - self._runtime.clock()
         if left_s <= 0:
             raise self._requests.silence(agent_id, followed)
@@ -262,19 +282,19 @@ class Stream:
         """Continue with another agent, or with the same one once it is back. Raises the error if neither is allowed."""
         # An agent that was closed before it got to the request has not begun it, so another agent may always have it.
         may_move = isinstance(self._to, Capability) and (self._settings.idempotent or isinstance(error, UnknownAgent))
-        while may_move and not self._came and isinstance(error, PeerLost | UnknownAgent):
+        while may_move and not self._items_received and isinstance(error, PeerLost | UnknownAgent):
             try:
                 return await self._open()
             except PeerLost:
                 continue
-            except UnknownAgent:  # there is no other agent
+            except UnknownAgent:  # There is no other agent.
                 break
         if self._resume and isinstance(error, PeerLost):
-            return await self._again()
+            return await self._resume_when_possible()
         raise self._explained(error) from None
 
-    async def _again(self) -> OpenRequest:
-        """Request the rest of the items once the agent is back. Raises as ``Agent.request`` does."""
+    async def _resume_when_possible(self) -> OpenRequest:
+        """Request the remaining items, and retry until an agent is available or the stream times out."""
         clock = self._runtime.clock
         deadline = self._followed.deadline(clock())
         while True:
@@ -287,14 +307,15 @@ class Stream:
             await asyncio.sleep(RETRY_S)
 
     def _explained(self, error: BaseException) -> BaseException:
-        """The error as the consumer gets it."""
-        had = f"items received: {self._came}"
+        """Convert the error of a request into the error that the stream's reader gets."""
+        progress = f"items received: {self._items_received}"
         if isinstance(error, HandlerFailed) and error.error_type == NOT_RESUMABLE:
             return PeerLost(
-                f"the stream's node was lost, and agent {self._agent_id} cannot resume it: {error.error_text}; {had}"
+                f"the stream's node was lost, and agent {self._agent_id} cannot resume it: "
+                f"{error.error_text}; {progress}"
             )
         if isinstance(error, PeerLost):
-            return PeerLost(f"{error}; {had}")
+            return PeerLost(f"{error}; {progress}")
         if isinstance(error, RequestTimeout):
             return self._requests.silence(self._agent_id, self._followed)
         return error
@@ -327,8 +348,10 @@ class Stream:
         opened = self._opened
         if self._span is not None:
             self._runtime.tracing.end(self._span)
-        if opened is not None:  # the garbage collector may run in any thread
-            with contextlib.suppress(RuntimeError):  # the loop is closed, and its requests have ended
+        # The garbage collector may run in any thread.
+        if opened is not None:
+            # If the event loop is closed, its requests have ended already.
+            with contextlib.suppress(RuntimeError):
                 self._runtime.loop.call_soon_threadsafe(self._requests.give_up, opened)
 
 

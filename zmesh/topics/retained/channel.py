@@ -9,6 +9,8 @@ from itertools import count
 from math import ceil, inf
 from typing import Any, Final
 
+from msgspec import Struct
+
 from zmesh.base.backoff import Backoff
 from zmesh.node_interface import NodeParts
 from zmesh.security.crypto.certificates import is_ephemeral
@@ -23,6 +25,16 @@ REQUEST_TIMEOUT: Final = Backoff(3.0, 60.0)
 AVOID_S: Final = 10.0
 # An estimate of a server's clock is trusted for this long, because either clock may be set at any time.
 CLOCK_VALID_MS: Final = 1000
+
+
+class _ClockOffset(Struct, frozen=True):
+    """How far a server's clock is ahead of this node's, and the wall time of that measurement."""
+
+    ahead_ms: int
+    measured_at_ms: float
+
+
+_NEVER_MEASURED: Final = _ClockOffset(0, -inf)
 
 
 def _hash(text: str) -> bytes:
@@ -45,17 +57,21 @@ class RetainedChannel:
         # Tickets begin at the node's start time, so that a late reply to its previous process matches no request.
         self._tickets = count(self._runtime.incarnation * 1000)
         self._replies: dict[tuple[str, int], asyncio.Future[ServerReply]] = {}
+        # ``_servers`` was computed for this version of the member table, and this policy.
         self._chosen_for: tuple[int, object] | None = None
         self._servers: list[str] = []
         self._rankings: dict[int, list[str]] = {}
         self._has_older_nodes = False
         self._avoided_until: dict[str, float] = {}
-        self._took_s: dict[str, float] = {}  # by server: how long the last request has waited
-        # For each server, this has how far its clock is ahead of this node's, and the wall time of that measurement.
-        self._offsets_ms: dict[str, tuple[int, float]] = {}
+        # Maps a server to how long its last request took.
+        self._took_s: dict[str, float] = {}
+        self._clock_offsets: dict[str, _ClockOffset] = {}
 
     def server_of(self, shard: int, *, is_write: bool = False) -> str | None:
-        """Return None if no node may store shared state, or if a write must wait for nodes older than 0.7 to leave."""
+        """Return the shard's best server that has not failed recently, or else the one that failed longest ago.
+
+        Returns None if no node may store shared state, or if a write must wait for nodes older than 0.7 to leave.
+        """
         self._choose_servers()
         if is_write and self._has_older_nodes:
             return None
@@ -90,17 +106,18 @@ class RetainedChannel:
             self._rankings = {}
             self._avoided_until = {name: until for name, until in self._avoided_until.items() if name in servers}
             self._took_s = {name: took_s for name, took_s in self._took_s.items() if name in servers}
-            self._offsets_ms = {name: offset for name, offset in self._offsets_ms.items() if name in servers}
+            self._clock_offsets = {name: offset for name, offset in self._clock_offsets.items() if name in servers}
 
     def offset_ms(self, server: str) -> int:
         """How far a server's clock is ahead of this node's. It is 0 unless a reply has proved a difference."""
-        return self._offsets_ms.get(server, (0, -inf))[0]
+        return self._clock_offsets.get(server, _NEVER_MEASURED).ahead_ms
 
     def knows_clock_of(self, server: str) -> bool:
-        return abs(self._runtime.wall_ms() - self._offsets_ms.get(server, (0, -inf))[1]) < CLOCK_VALID_MS
+        offset = self._clock_offsets.get(server, _NEVER_MEASURED)
+        return abs(self._runtime.wall_ms() - offset.measured_at_ms) < CLOCK_VALID_MS
 
     async def exchange(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
-        """Return None if the server refuses, or does not answer in time. ``make_request`` gets the ticket."""
+        """Send the request ``make_request(ticket)``, and return its reply, or None after a refusal or a timeout."""
         runtime = self._runtime
         ticket = next(self._tickets)
         answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
@@ -113,7 +130,9 @@ class RetainedChannel:
         finally:
             del self._replies[server, ticket]
         self._took_s[server] = runtime.clock() - sent_at
-        return answered.result() if answered.done() and not answered.result().is_refused else None
+        if not answered.done() or answered.result().is_refused:
+            return None
+        return answered.result()
 
     async def request(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
         """Like ``exchange``, but avoid a server that fails, and estimate the clock of one that answers."""
@@ -126,7 +145,7 @@ class RetainedChannel:
         sent_ms = runtime.wall_ms() - ceil(self._took_s[server] * 1000)
         # As in NTP, the server has read its clock between the request and the reply, which bounds the offset.
         offset_ms = min(max(self.offset_ms(server), reply.now_ms - runtime.wall_ms()), reply.now_ms - sent_ms)
-        self._offsets_ms[server] = offset_ms, runtime.wall_ms()
+        self._clock_offsets[server] = _ClockOffset(offset_ms, runtime.wall_ms())
         return reply
 
     def send(self, node_id: str, message: RetainedServiceMessage) -> None:
@@ -136,7 +155,7 @@ class RetainedChannel:
             self._channel.send(node_id, Service.RETAINED, encode(message))
 
     def receive(self, node_id: str, payload: bytes) -> None:
-        """Raises ``ProtocolViolation``."""
+        """Decode a message, and pass it to its receiver. Raises ``ProtocolViolation``."""
         message = decode_message(payload)
         self.receivers[type(message)](node_id, message)
 

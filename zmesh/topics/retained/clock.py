@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.topics.retained.channel import RetainedChannel
-from zmesh.topics.retained.messages import CLOCK_TOLERANCE_US, ReadValues
+from zmesh.topics.retained.messages import CLOCK_TOLERANCE_US, clock_request
 
 COMPARED_MACHINES: Final = 4  # With the server's own, that makes five clocks, of which two may be wrong.
 COMPARE_INTERVAL_S: Final = 120.0  # Clocks are compared sooner if this machine's was set, or the servers have changed.
 COMPARE_WAIT_S: Final = 1.0  # Requests wait at most this long for a comparison, because a server may be down.
+
+
+class _OriginBounds(NamedTuple):
+    """The range in which a round trip has shown the origin of a machine's clock to be."""
+
+    low_us: float
+    high_us: float
+
+
+class _Comparison(NamedTuple):
+    """When the clocks were compared, and this machine's origin and the list of servers at that time."""
+
+    started_at: float
+    own_origin_us: float
+    servers: list[str]
 
 
 class SharedClock:
@@ -29,18 +42,26 @@ class SharedClock:
         self._runtime = runtime
         self._channel = channel
         self._origin = self._own_origin()
-        self._bounds: dict[str, tuple[float, float]] = {}  # by machine, the latest answer last
-        # This has the monotonic time of the last comparison, and this machine's origin and the servers at that time.
-        self._compared: tuple[float, float, list[str]] = -inf, inf, []
+        # The key is a machine's name. The machine that has answered most recently comes last.
+        self._bounds: dict[str, _OriginBounds] = {}
+        self._last_comparison: _Comparison | None = None
         self._comparing: asyncio.Future[None] = runtime.loop.create_future()
 
     def _own_origin(self) -> float:
         return self._runtime.wall_ns() / 1000 - self._runtime.clock() * 1e6
 
     def now_us(self) -> int:
+        """Return the shared time, in microseconds since the epoch."""
         own = self._own_origin()
-        lows, highs = map(sorted, zip((own, own), *self._bounds.values(), strict=True))
-        self._origin = min(max(self._origin, lows[(len(lows) - 1) // 2]), highs[len(highs) // 2])
+        lows = [own]
+        highs = [own]
+        for bounds in self._bounds.values():
+            lows.append(bounds.low_us)
+            highs.append(bounds.high_us)
+        # With an even number of clocks, take the medians that give the wider range.
+        median_low = sorted(lows)[(len(lows) - 1) // 2]
+        median_high = sorted(highs)[len(highs) // 2]
+        self._origin = min(max(self._origin, median_low), median_high)
         if abs(self._origin - own) <= CLOCK_TOLERANCE_US:
             return self._runtime.wall_ns() // 1000
         return int(self._origin + self._runtime.clock() * 1e6)
@@ -48,30 +69,37 @@ class SharedClock:
     async def synchronize(self) -> None:
         """Compare the clocks if that is due. Only a server that gets requests does so."""
         now = self._runtime.clock()
-        compared_at, origin, servers = self._compared
-        was_set = abs(self._own_origin() - origin) > CLOCK_TOLERANCE_US
-        if was_set or now > compared_at + COMPARE_INTERVAL_S or servers is not self._channel.servers():
-            compared_at = now
-            self._compared = now, self._own_origin(), self._channel.servers()
+        last = self._last_comparison
+        was_set = last is None or abs(self._own_origin() - last.own_origin_us) > CLOCK_TOLERANCE_US
+        if (
+            last is None
+            or was_set
+            or now > last.started_at + COMPARE_INTERVAL_S
+            or last.servers is not self._channel.servers()
+        ):
+            last = self._last_comparison = _Comparison(now, self._own_origin(), self._channel.servers())
             self._comparing = self._runtime.tasks.spawn(self._compare(was_set=was_set))
-        if not self._comparing.done() and now < compared_at + COMPARE_WAIT_S:
-            await asyncio.wait([self._comparing], timeout=compared_at + COMPARE_WAIT_S - now)
+        wait_until = last.started_at + COMPARE_WAIT_S
+        if not self._comparing.done() and now < wait_until:
+            await asyncio.wait([self._comparing], timeout=wait_until - now)
 
     async def _compare(self, *, was_set: bool) -> None:
         servers = {machine_of(server): server for server in self._channel.servers()}
         servers.pop(machine_of(self._runtime.node_id), None)
         answered = await asyncio.gather(*map(self._ask, list(servers.values())[:COMPARED_MACHINES]))
         # A silent machine keeps its vote, unless this one may have been suspended, which stops the monotonic clock.
-        kept = [each for each in self._bounds.items() if each[0] in answered or not was_set]
+        kept = [(machine, bounds) for machine, bounds in self._bounds.items() if machine in answered or not was_set]
         self._bounds = dict(kept[-COMPARED_MACHINES:])
 
     async def _ask(self, server: str) -> str | None:
-        """Return the server's machine if it has answered."""
+        """Measure a server's clock. Returns the server's machine, or None if it has not answered."""
         sent_at = self._runtime.clock()
-        reply = await self._channel.exchange(server, partial(ReadValues, pattern=">", cursors={}))
+        reply = await self._channel.exchange(server, clock_request)
         if reply is None:
             return None
         machine = machine_of(server)
         self._bounds.pop(machine, None)
-        self._bounds[machine] = reply.now_ms * 1000 - self._runtime.clock() * 1e6, reply.now_ms * 1000 - sent_at * 1e6
+        # The server has read its clock at some time between the request and the reply.
+        reading_us = reply.now_ms * 1000
+        self._bounds[machine] = _OriginBounds(reading_us - self._runtime.clock() * 1e6, reading_us - sent_at * 1e6)
         return machine

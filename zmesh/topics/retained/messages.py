@@ -14,7 +14,7 @@ from zmesh.state.protocol.crdt import SHARDS, Count, shard_of
 
 # Each topic has one key in the weak store, so all its registers are in one shard.
 KEY_PREFIX: Final = f"{RESERVED_KEYS}retained/"
-# This is the weak store's limit for the data of one value.
+# The weak store has the same limit for the data of one value.
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 # A request or a reply ends with the value that reaches this size.
 PAGE_BYTES: Final = 256 * 1024
@@ -78,7 +78,11 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
         return (self.ordered_at_us, self.node_id) > (other.ordered_at_us, other.node_id)
 
     def _rank(self) -> tuple[int, bool, int, int]:
-        """A tombstone has the number of the message before it. A ttl may be written after its value."""
+        """Order the values of one process.
+
+        A tombstone has the number of the message that it clears, and ranks above it. A ttl may be written after its
+        value.
+        """
         return self.number, not self.payload, self.published_at_ms, self.ttl_ms
 
 
@@ -92,12 +96,21 @@ class WriteValues(Struct, array_like=True, frozen=True, tag=0):
 class ReadValues(Struct, array_like=True, frozen=True, tag=1):
     """Asks for the values of a topic or pattern that have changed since each shard's cursor. The first cursor is 0.
 
-    Without cursors, it only asks for the time by the server's own clock.
+    A request without cursors is a ``clock_request``.
     """
 
     ticket: Count
     pattern: _Topic
     cursors: dict[_Shard, Count]
+
+    @property
+    def is_clock_request(self) -> bool:
+        return not self.cursors
+
+
+def clock_request(ticket: int) -> ReadValues:
+    """Return a request for the time by a server's own clock. On the wire, that is a read of no shards."""
+    return ReadValues(ticket, pattern=">", cursors={})
 
 
 class ServerReply(Struct, array_like=True, frozen=True, tag=2):
@@ -128,7 +141,7 @@ _decoder: Final = msgspec.msgpack.Decoder(RetainedServiceMessage)
 
 
 def decode_message(data: bytes) -> RetainedServiceMessage:
-    """Raises only ``ProtocolViolation``."""
+    """Decode a message. Raises ``ProtocolViolation`` for any invalid input."""
     try:
         message: RetainedServiceMessage = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import reduce
-from itertools import count, takewhile
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -50,7 +50,11 @@ MAX_OPEN_REQUESTS: Final = 4096
 
 
 class ShardIndex:
-    """The decoded registers of one shard, in the order of their last changes."""
+    """The decoded registers of one shard, in the order of their last changes.
+
+    A *register* holds the last value of one topic and key. Each change gives it a new, higher *position*. A subscriber
+    remembers the last position that it has read, its cursor, and asks only for later ones.
+    """
 
     def __init__(self, shard: Shard, positions: Iterator[int]) -> None:
         self.shard = shard
@@ -79,7 +83,7 @@ class ShardIndex:
         return pruned
 
     def _update_register(self, key: str, name: bytes) -> dict[Dot, RetainedValue]:
-        """Returns the items that have lost against a concurrent write."""
+        """Index the newest value of a register. Returns the items that have lost against a concurrent write."""
         values = {}
         for dot, item in sorted(self.shard.part(key, ItemKind.REGISTER, name).items()):
             with suppress(msgspec.MsgspecError, TypeError):
@@ -104,12 +108,19 @@ class ShardIndex:
             self.size += len(value.payload) + REGISTER_BYTES
 
     def get(self, register: RegisterId) -> RetainedValue | None:
-        entry = self.registers.get(register)
-        return None if entry is None else entry[1]
+        if register not in self.registers:
+            return None
+        _, value = self.registers[register]
+        return value
 
     def since(self, cursor: int) -> Iterable[tuple[int, RetainedValue]]:
         """The registers that have changed after this position, oldest first."""
-        return reversed(list(takewhile(lambda entry: entry[0] > cursor, reversed(self.registers.values()))))
+        newest_first = []
+        for position, value in reversed(self.registers.values()):
+            if position <= cursor:
+                break
+            newest_first.append((position, value))
+        return reversed(newest_first)
 
 
 class RetainedServer:
@@ -135,7 +146,7 @@ class RetainedServer:
 
     def _receive(self, node_id: str, request: WriteValues | ReadValues) -> None:
         may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
-        if isinstance(request, ReadValues) and not request.cursors:
+        if isinstance(request, ReadValues) and request.is_clock_request:
             self._channel.send(node_id, ServerReply(request.ticket, self._runtime.wall_ms()))
         elif may_serve and not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS:
             self._open_requests += 1
@@ -194,15 +205,17 @@ class RetainedServer:
         for number, cursor in request.cursors.items():
             for position, stored in self._indexes[number].since(cursor):
                 if size >= PAGE_BYTES:
-                    return ServerReply(request.ticket, now_ms, False, values, cursors, has_more=True)
+                    return ServerReply(request.ticket, now_ms, values=values, cursors=cursors, has_more=True)
                 cursors[number] = position
                 if matches(request.pattern, stored.topic):
                     value = self._with_corrected_ttl(number, stored, now_ms)
                     is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
                     is_served = value.is_alive(now_ms - CORRECTION_MS) and not is_revoked
-                    values.append(value if is_served else replace(value, payload=b""))
-                    size += values[-1].size
-        return ServerReply(request.ticket, now_ms, False, values, cursors)
+                    if not is_served:
+                        value = replace(value, payload=b"")
+                    values.append(value)
+                    size += value.size
+        return ServerReply(request.ticket, now_ms, values=values, cursors=cursors)
 
     def _with_corrected_ttl(self, number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
         """Add the time that the shared clock has skipped to a ttl. The store has counted the real time."""
@@ -225,6 +238,7 @@ class RetainedServer:
     async def _write(self, node_id: str, request: WriteValues) -> ServerReply:
         topics = dict.fromkeys(value.topic for value in request.values)
         verdicts = {topic: self._runtime.access.may(node_id, Act.PUBLISH, topic) for topic in topics}
+        # The policy cannot decide yet, so the publisher must try again.
         if None in verdicts.values():
             return self._refusal(request)
         shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
@@ -259,7 +273,8 @@ class RetainedServer:
         elif stored is not None:
             # A time in the future comes from a wrong clock, and says nothing about the order.
             times_us = stored.ordered_at_us, stored.published_at_ms * 1000
-            if ordered_at_us < next((each for each in times_us if each <= now_us + CLOCK_TOLERANCE_US), 0):
+            plausible_us = next((time_us for time_us in times_us if time_us <= now_us + CLOCK_TOLERANCE_US), 0)
+            if ordered_at_us < plausible_us:
                 return value
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored

@@ -19,9 +19,8 @@ from zmesh.messaging.durable.batches import stored_span
 from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, signed_headers, ticket_of
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
-    COPIES,
-    PAUSE,
     WINDOW_BYTES,
+    ServerRequest,
     add_span,
     cost_of,
     transmit,
@@ -53,19 +52,23 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 AVOID_S: Final = 30.0  # A server that has declined or not answered is not used for this long.
 
+# A span is identified by its receiving agent, its priority, and the number of its first message.
+SpanKey = tuple[int, int, int]
+
 
 class ForwardedSpan(Struct, eq=False):
-    """A span, with its payloads, from its submission until its receiver's node has it."""
+    """A span of consecutive messages, with its payloads, from its submission until its receiver's node has it."""
 
     stored: StoredSpan
+    # ``futures`` and ``progress`` are set until the senders have their receipts.
     futures: list[asyncio.Future[Receipt]] = []
-    progress: SpanProgress | None = None  # It is set until the senders have their receipts.
-    is_in_journal: bool = False
-    is_unreported: bool = False  # Its server reports no progress, because a process has restarted.
-    ticket: str = ""  # the name of the server's copy; "" if there is none
+    progress: SpanProgress | None = None
+    is_in_journal: bool = False  # The span is being moved out of this node's own outbox, which still has it.
+    is_unreported: bool = False  # The server reports no progress for the span, because a process has restarted.
+    ticket: str = ""  # The server knows its copy by this name, which is empty if there is no copy.
 
     @property
-    def key(self) -> tuple[int, int, int]:
+    def key(self) -> SpanKey:
         return self.stored.to_agent, self.stored.priority, self.stored.first
 
     @property
@@ -76,16 +79,22 @@ class ForwardedSpan(Struct, eq=False):
 class Forwarder:
     """Stores this node's new messages in a server's outbox instead of its own.
 
-    The node still chooses the receivers and the ids, and the server reports the progress for the receipts. Without a
+    An ephemeral machine may vanish with its disk, so a permanent node, the *server*, keeps and delivers its messages.
+    This node still chooses the receivers and the ids, and the server reports the progress for the receipts. Without a
     server, the node's own outbox takes the messages, and those that still wait there go to the next server first.
 
-    Later messages must not overtake those that a lost server has. So the undelivered ones stay in memory, and take the
-    new path again, ahead of the later ones. When that server returns, its copies are *recalled*.
-    The present server's are recalled too if a node of an earlier version appears that could get them. It first
-    sends copies of those that are not in memory, because they are too many, or an earlier process has sent them.
+    A span passes through three collections. It is in ``_queue`` until it is sent, in ``_unconfirmed`` until the server
+    has stored it, and in ``_undelivered`` until the receiver's node has it.
 
-    Machines that are meant to stay up are preferred. The node returns to one in the same way as it replaces a lost
-    server, but first asks the present server to pause, so that no message is delivered by both.
+    If the server is lost, later messages must not overtake those that it has. So the undelivered spans are queued
+    again, ahead of the later ones. When that server returns, its copies are *recalled*: it is asked to delete them.
+
+    A receiver older than version 0.8 would take the server for the sender. If such a node appears, the spans that it
+    could get are recalled, and sent from this node's outbox. The server first returns copies of the spans that are not
+    in memory, because they were too many, or an earlier process has sent them.
+
+    Machines that are meant to stay up are preferred as servers. The node moves to one in the same way as it replaces a
+    lost server, but first asks the present server to pause, so that no message is delivered by both.
     """
 
     def __init__(
@@ -106,27 +115,35 @@ class Forwarder:
         self._locator = locator
         self._link_to = link_to
         self._tickets = count()
-        self._link: Outbox | None = None  # to the server
+        # The link to the server, or None while there is no server.
+        self._link: Outbox | None = None
         self._server = ""
-        self._times_forgotten = 0  # of that link, when it was chosen
-        self._avoided: dict[str, float] = {}  # until when each server is not used
-        self._overdue = ""  # This server is used again as soon as it answers.
-        self._better = ""  # a server that is more likely to stay up than the present one
+        # If the link's own counter moves past this value, the server has given up its session with this node.
+        self._times_forgotten = 0
+        # Maps a server to the time until which it is not used.
+        self._avoided: dict[str, float] = {}
+        self._overdue_server = ""  # This server is used again as soon as it answers.
+        # If set, this server is more likely to stay up than the present one.
+        self._better_server = ""
         self._declining: set[str] = set()  # These servers have declined messages, so no backlog is moved to them.
         self._move_at = 0.0  # The present server is not asked to pause before this time.
-        self._is_paused = False  # whether the present server has agreed to that
+        self._is_paused = False  # The present server has agreed to pause.
         self._has_earlier_nodes = False
         self._has_mesh_changed = True
-        self._may_have_new_receivers = False  # since the undelivered spans were last checked
+        # The mesh has changed since ``_take_back`` last checked the undelivered spans.
+        self._may_have_new_receivers = False
         self._queue: deque[ForwardedSpan] = deque()  # These spans are not sent yet.
-        self._unconfirmed: dict[tuple[int, int, int], ForwardedSpan] = {}
-        self._undelivered: dict[tuple[int, int, int], ForwardedSpan] = {}
+        self._unconfirmed: dict[SpanKey, ForwardedSpan] = {}
+        self._undelivered: dict[SpanKey, ForwardedSpan] = {}
         self._undelivered_bytes = 0
         self._answer_by = 0.0
-        # For each former server, the tickets of its copies. A confirmed copy has the key ``_identity``.
+        # For each former server, these are the tickets to recall when it returns. A confirmed copy is listed under the
+        # span's ``_identity``, so that it can be reused. Any other copy is listed under (ticket, 0).
         self._recalls: dict[str, dict[tuple[str, int], str]] = {}
-        self._asked_back: dict[str, list[ForwardedSpan]] = {}  # by ticket, until the present server answers the recall
-        # For each receiver, this has a span that is no longer in memory. It is None until the server has sent copies.
+        # Maps the ticket of each unanswered ``ServerRequest`` to the spans that it concerns.
+        self._open_requests: dict[str, list[ForwardedSpan]] = {}
+        # For each receiver, this has one example of the spans that were evicted from memory. It is None while the
+        # server may have spans that this process knows nothing about.
         self._evicted: dict[object, StoredSpan] | None = None
         self._is_leaving = False
         self._wakeup = asyncio.Event()
@@ -146,7 +163,8 @@ class Forwarder:
         self._wakeup.set()
 
     def take(self, submitted: SubmittedSpan) -> bool:
-        """Take a new span away from the outbox, unless it can be stored there at once."""
+        """Queue a new span for forwarding. Returns False if the outbox must store it itself."""
+        # While the task is busy, it may be changing servers. The span then waits in the queue for its decision.
         is_decided = self._is_idle.is_set() or self._task.done()
         if is_decided and self._link is None:
             return False
@@ -157,7 +175,11 @@ class Forwarder:
         return True
 
     def _can_forward(self, stored: StoredSpan) -> bool:
-        """A receiver would take the server for the sender of others' work, and so would one of an earlier version."""
+        """Whether a server may deliver a span.
+
+        Normally it may not if the receiver would take the server for the sender. That happens with work that this node
+        has taken over from another, and with receivers older than version 0.8.
+        """
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
         must_stay = bool(stored.origin) or self._locator.is_for_earlier_group(stored)
@@ -169,10 +191,10 @@ class Forwarder:
             is_own_event = stored.group and not stored.origin
             if access.enforced is None or (is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)):
                 return True
-        return not must_stay and self._has_new_receivers(stored)
+        return not must_stay and self._are_receivers_up_to_date(stored)
 
-    def _has_new_receivers(self, stored: StoredSpan) -> bool:
-        """In a mesh with earlier versions: whether the receivers, present or absent, are known to be of 0.8."""
+    def _are_receivers_up_to_date(self, stored: StoredSpan) -> bool:
+        """Whether all possible receivers, present or absent, are known to run version 0.8 or later."""
         table = self._registry.table
         agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
         if not agents and isinstance(queue := decode_target(stored.target), GroupQueue):
@@ -212,7 +234,7 @@ class Forwarder:
                 continue
             except JournalError as error:
                 self._fail(self._queue, error)
-                self._queue = deque(each for each in self._queue if each.progress is None)
+                self._queue = deque(span for span in self._queue if span.progress is None)
                 self._has_mesh_changed = True
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -226,6 +248,7 @@ class Forwarder:
                 await self._wakeup.wait()
 
     async def _step(self) -> None:
+        """Choose a server if necessary, send the queue, and recall the copies of former servers that are back."""
         self._check_server()
         if self._avoided and min(self._avoided.values()) <= self._runtime.clock():
             self._avoided = {name: until for name, until in self._avoided.items() if until > self._runtime.clock()}
@@ -239,7 +262,7 @@ class Forwarder:
                 await self._hand_over()
         await self._take_back()
         while self._queue:
-            await (self._store_here() if self._stays_here(self._queue[0]) else self._send(self._queue))
+            await self._process_queue_head()
             await self._take_back()
         may_move = self._may_move()
         if may_move:
@@ -247,23 +270,30 @@ class Forwarder:
         if self._link is not None and not self._unconfirmed:
             for server in list(filter(self._locator.is_up, self._recalls)):
                 with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
-                    await self._send_recall(self._link_to(server), list(self._recalls.pop(server).values()))
+                    await self._send_request(self._link_to(server), list(self._recalls.pop(server).values()))
             if may_move:
                 await self._leave_fallback(self._link)
 
+    async def _process_queue_head(self) -> None:
+        if self._stays_here(self._queue[0]):
+            await self._store_here()
+        else:
+            await self._send(self._queue)
+
     def _may_move(self) -> bool:
-        if not self._better:
+        """Whether to try the move to a better server now."""
+        if not self._better_server:
             return False
-        can_move_backlog = self._better not in self._declining and self._runtime.clock() >= self._move_at
-        return can_move_backlog or all(each.is_unreported for each in self._undelivered.values())
+        can_move_backlog = self._better_server not in self._declining and self._runtime.clock() >= self._move_at
+        return can_move_backlog or all(span.is_unreported for span in self._undelivered.values())
 
     async def _leave_fallback(self, link: Outbox) -> None:
         """Give up the present server for a better one, unless it cannot hold back the messages that it has."""
-        if not all(each.is_unreported for each in self._undelivered.values()):
+        if not all(span.is_unreported for span in self._undelivered.values()):
             ticket = self._new_ticket()
             self._is_paused = False
             self._move_at = self._runtime.clock() + AVOID_S
-            await self._ask(link, {f"{PAUSE}{ticket}": []})
+            await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
             if not self._is_paused:
                 return
             # A recall ends the pause, so there must be one even if all messages have been delivered.
@@ -271,8 +301,8 @@ class Forwarder:
         self._give_up_server()
         self._wakeup.set()
 
-    def _stays_here(self, each: ForwardedSpan) -> bool:
-        return not each.is_in_journal and (self._link is None or not self._can_forward(each.stored))
+    def _stays_here(self, span: ForwardedSpan) -> bool:
+        return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
 
     async def _take_back(self) -> None:
         """Recall the spans that an earlier version could get now, and queue them ahead of the later ones."""
@@ -283,51 +313,52 @@ class Forwarder:
         if self._evicted is None or not all(map(self._can_forward, self._evicted.values())):
             await self._fetch_copies(self._link)
         # Spans with the same receivers get the same decision.
-        samples = {_receivers(each.stored): each for each in self._undelivered.values()}
-        wanted = {receivers for receivers, each in samples.items() if self._stays_here(each)}
-        spans = [each for each in self._undelivered.values() if _receivers(each.stored) in wanted]
+        samples = {_receivers(span.stored): span for span in self._undelivered.values()}
+        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
+        spans = [span for span in self._undelivered.values() if _receivers(span.stored) in wanted]
         tickets: dict[str, list[ForwardedSpan]] = {}
-        for each in spans:
-            tickets.setdefault(each.ticket, []).append(each)  # A copy may be only a part of its original.
+        for span in spans:
+            tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
         await self._ask(self._link, tickets)
         # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
-        for each in reversed(spans):
-            if not each.ticket:
-                self._queue_again(each)
+        for span in reversed(spans):
+            if not span.ticket:
+                self._queue_again(span)
         self._evict()
 
     async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
-        self._asked_back = tickets
+        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``."""
+        self._open_requests = tickets
         self._renew_deadline()
-        await self._send_recall(link, list(tickets))
+        await self._send_request(link, list(tickets))
         await self._wait_for_answers()
 
     async def _fetch_copies(self, link: Outbox) -> None:
         """Put the server's spans that are not in memory ahead of the undelivered ones."""
-        known = {each.ticket for each in self._undelivered.values()} | {*self._recalls.get(self._server, {}).values()}
+        known = {span.ticket for span in self._undelivered.values()} | {*self._recalls.get(self._server, {}).values()}
         copies: list[ForwardedSpan] = []
-        await self._ask(link, {f"{COPIES}{self._new_ticket()}": copies})
-        copies = [each for each in copies if each.ticket not in known]
-        for each in copies:
-            self._outbox.number(each.stored)
-            self._undelivered_bytes += each.cost_bytes
-        self._undelivered = {each.key: each for each in copies} | self._undelivered
+        await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
+        copies = [span for span in copies if span.ticket not in known]
+        for span in copies:
+            self._outbox.number(span.stored)
+            self._undelivered_bytes += span.cost_bytes
+        self._undelivered = {span.key: span for span in copies} | self._undelivered
         self._evicted = {}
 
     def _new_ticket(self) -> str:
         return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
 
-    def _queue_again(self, each: ForwardedSpan) -> None:
+    def _queue_again(self, span: ForwardedSpan) -> None:
         """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
-        self._forget(each.key)
-        if self._unconfirmed.pop(each.key, None) is None:
-            self._outbox.count_bytes(each.stored.payload_bytes)
-        each.is_unreported = False
-        self._queue.appendleft(each)
+        self._forget(span.key)
+        if self._unconfirmed.pop(span.key, None) is None:
+            self._outbox.count_bytes(span.stored.payload_bytes)
+        span.is_unreported = False
+        self._queue.appendleft(span)
 
     async def _wait_for_answers(self) -> None:
-        """Raises ``PeerLost``."""
-        while self._unconfirmed or self._asked_back:
+        """Wait until the server has confirmed all spans, and answered all requests. Raises ``PeerLost``."""
+        while self._unconfirmed or self._open_requests:
             self._wakeup.clear()
             await self._wait(has_deadline=True)
             self._check_server()
@@ -338,7 +369,8 @@ class Forwarder:
         """Choose a server, or note a better one. All nodes of a machine prefer the same ones, also after a restart."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
         self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
-        machine = self._runtime.node_id.partition("/")[0]
+        machine, _, _ = self._runtime.node_id.partition("/")
+        # A machine has the tier of its best node, which comes last in this order.
         tiers = {machine_of(record.node_id): _tier(record) for record in sorted(records, key=_tier, reverse=True)}
 
         def rank(record: NodeRecord) -> tuple[object, ...]:
@@ -350,7 +382,7 @@ class Forwarder:
             )
 
         best = min(filter(self._can_serve, records), key=rank, default=None)
-        self._better = ""
+        self._better_server = ""
         if best is None:
             return
         if self._link is None:
@@ -360,20 +392,20 @@ class Forwarder:
             self._may_have_new_receivers = True
             self._move_at = 0.0
         elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
-            self._better = best.node_id
+            self._better_server = best.node_id
 
     def _can_serve(self, record: NodeRecord) -> bool:
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
         return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
 
     def _check_server(self) -> None:
-        """Raises ``PeerLost`` if the server cannot be used any more."""
+        """Raise ``PeerLost`` if the server cannot be used any more."""
         link = self._link
         if link is None:
             return
-        if (self._unconfirmed or self._asked_back) and self._runtime.clock() > self._answer_by:
+        if (self._unconfirmed or self._open_requests) and self._runtime.clock() > self._answer_by:
             self._avoided[self._server] = self._runtime.clock() + AVOID_S
-            self._overdue = self._server
+            self._overdue_server = self._server
         is_open = link.closed is None and link.times_forgotten == self._times_forgotten
         node = self._registry.table.nodes.get(self._server)
         if not (is_open and node is not None and self._can_serve(node.record)):
@@ -383,20 +415,21 @@ class Forwarder:
         self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
 
     def _give_up_server(self) -> None:
+        """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
         recalls = self._recalls.setdefault(self._server, {})
-        held = [each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back]
-        recalls |= {_identity(each.stored): each.ticket for each in held if not each.is_unreported}
-        asked = (each for each in self._undelivered.values() if each.ticket in self._asked_back)
+        held = [span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests]
+        recalls |= {_identity(span.stored): span.ticket for span in held if not span.is_unreported}
+        asked = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
         uncertain = *self._unconfirmed.values(), *asked
-        recalls |= {(each.ticket, 0): each.ticket for each in uncertain}
-        staying = {each: None for each in held if each.is_unreported}  # They may have been delivered long ago.
-        for each in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
-            if not (each.is_in_journal or each in staying):
-                self._queue_again(each)
-        self._undelivered = {key: each for key, each in self._undelivered.items() if each in staying}
-        self._undelivered_bytes = sum(each.cost_bytes for each in staying)
+        recalls |= {(span.ticket, 0): span.ticket for span in uncertain}
+        staying = {span: None for span in held if span.is_unreported}  # They may have been delivered long ago.
+        for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
+            if not (span.is_in_journal or span in staying):
+                self._queue_again(span)
+        self._undelivered = {key: span for key, span in self._undelivered.items() if span in staying}
+        self._undelivered_bytes = sum(span.cost_bytes for span in staying)
         self._unconfirmed = {}
-        self._asked_back = {}
+        self._open_requests = {}
         self._evicted = None
         self._link = None
         self._has_mesh_changed = True
@@ -415,10 +448,12 @@ class Forwarder:
                     await self._send(queue)
             if rows:
                 await self._wait_for_answers()
-        for each in self._undelivered.values() if rows else ():
-            if each.is_in_journal:
-                each.is_in_journal = False
-                self._outbox.count_bytes(each.stored.payload_bytes)
+        if not rows:
+            return
+        for span in self._undelivered.values():
+            if span.is_in_journal:
+                span.is_in_journal = False
+                self._outbox.count_bytes(span.stored.payload_bytes)
 
     async def _send(self, queue: deque[ForwardedSpan]) -> None:
         """Send the first spans of a queue in one batch. Raises ``PeerLost``."""
@@ -430,25 +465,25 @@ class Forwarder:
             self._renew_deadline()
         room = BATCH_BYTES
         while queue and (queue[0].cost_bytes <= room or not batch.spans) and not self._stays_here(queue[0]):
-            each = queue.popleft()
-            stored = each.stored
+            span = queue.popleft()
+            stored = span.stored
             # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
             if _identity(stored) in recalls and not self._outbox.receipts.is_tracked(sent_span(stored)):
-                each.ticket = recalls.pop(_identity(stored))
-                self._release(each)
-                each.is_unreported = True
-                each.is_in_journal = False
-                self._keep(each)
+                span.ticket = recalls.pop(_identity(stored))
+                self._release(span)
+                span.is_unreported = True
+                span.is_in_journal = False
+                self._keep(span)
                 continue
-            room -= each.cost_bytes
-            each.ticket = self._new_ticket()
-            self._unconfirmed[each.key] = each
-            headers = signed_headers(stored, each.ticket, certificate, self._signer)
+            room -= span.cost_bytes
+            span.ticket = self._new_ticket()
+            self._unconfirmed[span.key] = span
+            headers = signed_headers(stored, span.ticket, certificate, self._signer)
             add_span(batch, stored, self._runtime.node_id, headers, self._runtime)
         if batch.spans and self._link is not None:
             await transmit(self._runtime, self._link, batch)
 
-    async def _send_recall(self, link: Outbox, tickets: list[str]) -> None:
+    async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
         for start in range(0, len(tickets), MAX_DURABLE_BATCH):
             await transmit(
                 self._runtime, link, self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
@@ -457,103 +492,109 @@ class Forwarder:
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
         spans = list(islice(takewhile(self._stays_here, self._queue), MAX_DURABLE_BATCH))
-        await asyncio.gather(*(self._outbox.adopt(each.stored, has_receipts=True) for each in spans))
-        for each in spans:
+        await asyncio.gather(*(self._outbox.adopt(span.stored, has_receipts=True) for span in spans))
+        for span in spans:
             self._queue.popleft()
-            self._release(each)
-            _confirm(each)
+            self._release(span)
+            _confirm(span)
 
     # -- the server's reports ------------------------------------------------------------------------------------------
 
     def receive_outcomes(self, node_id: str, outcomes: Iterable[DurableOutcome]) -> None:
         """Process a server's reports. The outbox passes on those about messages that have ended to their receipts."""
-        if node_id == self._overdue:
-            self._overdue = ""
+        if node_id == self._overdue_server:
+            self._overdue_server = ""
             self._avoided.pop(node_id, None)
             self.mesh_changed()
-        for report in outcomes if node_id == self._server and self._link is not None else ():
+        if node_id != self._server or self._link is None:
+            return
+        for report in outcomes:
             key = report.to_agent, report.priority, report.number
             if report.outcome == DECLINED:
                 self._declining.add(node_id)
                 self._avoided[node_id] = self._runtime.clock() + AVOID_S
                 self._wake()
             elif report.outcome in (RETURNED, KEPT, PAUSED):
-                self._recall_answered(report)
+                self._request_answered(report)
             elif report.outcome != STORED:
                 self._forget(key)
-            elif node_id not in self._avoided and (each := self._unconfirmed.pop(key, None)) is not None:
-                _confirm(each)
+            elif node_id not in self._avoided and (span := self._unconfirmed.pop(key, None)) is not None:
+                _confirm(span)
                 self._renew_deadline()
-                self._keep(each)
+                self._keep(span)
                 if report.to_agent == HELD:
                     self._forget(key)
                 if not self._unconfirmed:
                     self._wakeup.set()
 
-    def _keep(self, each: ForwardedSpan) -> None:
-        self._undelivered[each.key] = each
-        self._undelivered_bytes += each.cost_bytes
+    def _keep(self, span: ForwardedSpan) -> None:
+        self._undelivered[span.key] = span
+        self._undelivered_bytes += span.cost_bytes
         self._evict()
 
     def _evict(self) -> None:
+        """Drop the oldest undelivered spans from memory while they exceed the window. The server still has them."""
         while self._undelivered_bytes > WINDOW_BYTES:
-            each = next(iter(self._undelivered.values()))
+            span = next(iter(self._undelivered.values()))
             self._move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
             if self._evicted is not None:
-                self._evicted[each.stored.target or each.stored.to_agent] = structs.replace(each.stored, payloads=None)
-            self._forget(each.key)
+                self._evicted[span.stored.target or span.stored.to_agent] = structs.replace(span.stored, payloads=None)
+            self._forget(span.key)
 
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
         request = "".join(batch.recalled or ())
-        if node_id != self._server or request not in self._asked_back:
+        if node_id != self._server or request not in self._open_requests:
             return
         for span, options in zip(batch.spans, batch.options, strict=True):
             stored = stored_span(batch, span, options, node_id, self._runtime.wall_ms(), is_own=False)
             # Without this check, the server could make this node send anything.
             if stored.origin == self._runtime.node_id and check_origin(stored, self._signer, is_from_server=True):
                 own = structs.replace(stored, origin="", trace=headers_for_handler(stored))
-                self._asked_back[request].append(ForwardedSpan(own, is_unreported=True, ticket=ticket_of(stored)))
+                self._open_requests[request].append(ForwardedSpan(own, is_unreported=True, ticket=ticket_of(stored)))
         self._renew_deadline()
         if not batch.spans:
-            del self._asked_back[request]
+            del self._open_requests[request]
             self._wakeup.set()
 
-    def _recall_answered(self, report: DurableOutcome) -> None:
+    def _request_answered(self, report: DurableOutcome) -> None:
         if report.outcome == PAUSED:
             self._is_paused = True
-        for each in self._asked_back.pop(report.error, ()):
+        ticket = report.error  # The answer to a request has its ticket in this field.
+        for span in self._open_requests.pop(ticket, ()):
             if report.outcome == RETURNED:
-                each.ticket = ""
+                span.ticket = ""
         self._renew_deadline()
         self._wakeup.set()
 
-    def _forget(self, key: tuple[int, int, int]) -> None:
-        if (each := self._undelivered.pop(key, None)) is not None:
-            self._undelivered_bytes -= each.cost_bytes
-            self._release(each)
+    def _forget(self, key: SpanKey) -> None:
+        if (span := self._undelivered.pop(key, None)) is not None:
+            self._undelivered_bytes -= span.cost_bytes
+            self._release(span)
 
-    def _release(self, each: ForwardedSpan) -> None:
-        if not (each.is_in_journal or each.is_unreported):
-            self._outbox.count_bytes(-each.stored.payload_bytes)
+    def _release(self, span: ForwardedSpan) -> None:
+        """Stop counting a span's payloads against the outbox's limit."""
+        if not (span.is_in_journal or span.is_unreported):
+            self._outbox.count_bytes(-span.stored.payload_bytes)
 
     def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
         """Fail the spans whose senders still wait."""
-        for each in spans:
-            if each.progress is not None:
-                self._release(each)
-                for future in each.futures:
+        for span in spans:
+            if span.progress is not None:
+                self._release(span)
+                for future in span.futures:
                     if not future.done():
                         future.set_exception(type(error)(*error.args))
 
 
 def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
-    """Lower for a node that is more likely to stay up. The mesh already depends on its voters."""
+    """Rank a node: the more likely it is to stay up, the lower. The mesh already depends on its voters."""
     preference = record.voter_preference
     return preference == VoterPreference.NO_VOTE, preference != VoterPreference.STAYS, record.strong is StrongPart.NONE
 
 
 def _identity(stored: StoredSpan) -> tuple[str, int]:
+    """Identify a span by its first id and its length, which stay the same when it is renumbered."""
     return stored.message_id, len(stored.senders)
 
 
@@ -561,8 +602,8 @@ def _receivers(stored: StoredSpan) -> tuple[object, ...]:
     return stored.target or stored.to_agent, stored.group
 
 
-def _confirm(each: ForwardedSpan) -> None:
-    if each.progress is not None:
-        each.progress.give_receipts(each.futures)
-    each.progress = None
-    each.futures = []
+def _confirm(span: ForwardedSpan) -> None:
+    if span.progress is not None:
+        span.progress.give_receipts(span.futures)
+    span.progress = None
+    span.futures = []

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, Struct, msgpack
 
 from zmesh.base.limits import MAX_TRACE_HEADERS
 from zmesh.messaging.durable.tables import StoredSpan
@@ -20,46 +20,68 @@ from zmesh.transport.interfaces import BroadcastSigning
 PROOF_HEADER: Final = "zmesh-sender"
 DIGEST_BYTES: Final = 12  # With this size, the proof of the longest span and certificate still fits into a header.
 _CONTEXT: Final = b"\xc1forwarded messages"
-_decoder: Final = msgpack.Decoder(tuple[str, bytes, bytes, bytes])  # ticket, certificate, digests, signature
+_decoder: Final = msgpack.Decoder(tuple[str, bytes, bytes, bytes])
+
+
+class _Proof(Struct, frozen=True):
+    """The content of ``PROOF_HEADER``, which is a MessagePack array of these fields."""
+
+    ticket: str = ""
+    certificate: bytes = b""
+    digests: bytes = b""  # The digests of all messages are concatenated.
+    signature: bytes = b""
 
 
 def _digests(span: StoredSpan) -> Iterator[bytes]:
-    """The digests leave out which member of a queue gets the messages, because the sender does not decide that."""
+    """Yield a digest of each message.
+
+    It leaves out which member of a queue gets the message, because the sender does not decide that.
+    """
     classes = (span.trace or {}).get(CLASSES_HEADER, "")
-    destination = span.group, "" if span.group else span.target, 0 if span.target else span.to_agent
+    target = "" if span.group else span.target
+    to_agent = 0 if span.target else span.to_agent
+    destination = span.group, target, to_agent
     common = destination, span.priority, span.message_type, span.encoding, span.timestamp_ms, classes
     for message_id, sender, payload in zip(span.ids(), span.senders, span.payloads or (), strict=True):
-        message = common, message_id.partition(":")[0], message_id.rpartition(":")[2], sender, payload
+        # The middle of an id names the receiver, so only its first and last part are signed.
+        producer, _, _ = message_id.partition(":")
+        _, _, number = message_id.rpartition(":")
+        message = common, producer, number, sender, payload
         yield blake2b(msgpack.encode(message), digest_size=DIGEST_BYTES).digest()
 
 
 def signed_headers(span: StoredSpan, ticket: str, certificate: bytes, signer: BroadcastSigning) -> dict[str, str]:
-    """The span's headers with a proof by this node. If there is no room for all, those of tracing give way."""
+    """Return the span's headers with a proof by this node. If there are too many, tracing headers are dropped."""
     digests = b"".join(_digests(span))
     proof = msgpack.encode((ticket, certificate, digests, signer.sign(_CONTEXT + digests)))
-    headers = sorted((span.trace or {}).items(), key=lambda header: header[0] != CLASSES_HEADER)
-    return dict(headers[: MAX_TRACE_HEADERS - 1]) | {PROOF_HEADER: proof.decode("latin-1")}
+    existing = span.trace or {}
+    classes_first = sorted(existing, key=lambda name: name != CLASSES_HEADER)
+    headers = {name: existing[name] for name in classes_first[: MAX_TRACE_HEADERS - 1]}
+    headers[PROOF_HEADER] = proof.decode("latin-1")
+    return headers
 
 
 def has_proof(span: StoredSpan) -> bool:
-    """Whether ``span.origin`` has signed the span, or was claimed to."""
+    """Whether the span has a proof header, which may be invalid."""
     return bool(span.origin) and span.trace is not None and PROOF_HEADER in span.trace
 
 
-def _fields(span: StoredSpan) -> tuple[str, bytes, bytes, bytes]:
+def _proof_of(span: StoredSpan) -> _Proof:
+    """Decode a span's proof. All its fields are empty if it is missing or malformed."""
+    headers = span.trace or {}
     try:
-        return _decoder.decode((span.trace or {})[PROOF_HEADER].encode("latin-1"))
+        return _Proof(*_decoder.decode(headers[PROOF_HEADER].encode("latin-1")))
     except (KeyError, DecodeError, UnicodeError):
-        return "", b"", b"", b""
+        return _Proof()
 
 
 def ticket_of(span: StoredSpan) -> str:
     """The name under which the sender can recall a span; "" if it has no valid proof."""
-    return _fields(span)[0]
+    return _proof_of(span).ticket
 
 
 def certificate_of(span: StoredSpan) -> bytes:
-    return _fields(span)[1] if has_proof(span) else b""
+    return _proof_of(span).certificate if has_proof(span) else b""
 
 
 def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: bool = False) -> bool:
@@ -68,9 +90,9 @@ def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: 
     Only a server may present a certificate that is no longer valid. Any other member could have copied its keys.
     """
     verify = signer.has_signed if is_from_server else signer.is_genuine
-    _, certificate, digests, signature = _fields(span)
-    is_covered = all(digest in digests for digest in _digests(span))
-    if is_covered and verify(span.origin, certificate, _CONTEXT + digests, signature):
+    proof = _proof_of(span)
+    is_covered = all(digest in proof.digests for digest in _digests(span))
+    if is_covered and verify(span.origin, proof.certificate, _CONTEXT + proof.digests, proof.signature):
         return True
     span.origin = span.from_node
     span.trace = (span.trace or {}) | {PROOF_HEADER: ""}
@@ -78,6 +100,7 @@ def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: 
 
 
 def headers_for_handler(span: StoredSpan) -> dict[str, str] | None:
+    """Return the span's headers without the proof, or None if no others remain."""
     if span.trace is None or PROOF_HEADER not in span.trace:
         return span.trace
     return {name: value for name, value in span.trace.items() if name != PROOF_HEADER} or None

@@ -15,10 +15,9 @@ from zmesh.messaging.durable.batches import size_of, stored_span
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
-    COPIES,
-    PAUSE,
     SPAN_COST_BYTES,
     WINDOW_BYTES,
+    ServerRequest,
     add_span,
     cost_of,
     transmit,
@@ -46,7 +45,12 @@ SERVER_SHARE: Final = 2  # Forwarded messages leave the server's own programs ha
 
 
 class ForwardingServer:
-    """Stores the messages of ephemeral machines in this node's outbox, and reports their progress to the senders."""
+    """Stores the messages of ephemeral machines in this node's outbox, and reports their progress to the senders.
+
+    An ephemeral machine, such as a container, may vanish with its disk. So its ``Forwarder`` passes each durable
+    message to a permanent node, the *server*, which delivers it like one of its own. A signed proof (``proofs.py``)
+    shows the receiver who the real sender is.
+    """
 
     def __init__(self, runtime: NodeRuntime, signer: BroadcastSigning, locator: AgentLocator) -> None:
         self._runtime = runtime
@@ -54,7 +58,8 @@ class ForwardingServer:
         self._locator = locator
         # For the link of each sender, this keeps alive the progress of the spans that have not ended.
         self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
-        self._pauses: dict[str, asyncio.Event] = {}  # for each sender that is moving away, the end of its pause
+        # Each sender that is moving to another server has an event here, which ends its pause.
+        self._pauses: dict[str, asyncio.Event] = {}
 
     async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
         """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
@@ -73,20 +78,36 @@ class ForwardingServer:
             answer = encode_durable(DurableBatchAck(batch.journal_id, handled=reports))
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
-        if batch.recalled and batch.recalled[0].startswith(COPIES):
-            with suppress(JournalError, PeerLost):  # The sender then gives this server up.
+        if batch.recalled:
+            await self._answer_request(link, batch, batch.recalled, outbox)
+
+    async def _answer_request(
+        self, link: Outbox, batch: ForwardedBatch, tickets: list[str], outbox: DurableOutbox | None
+    ) -> None:
+        node_id = link.origin.node_id
+        request = ServerRequest.of(tickets[0])
+        if request is ServerRequest.SEND_COPIES:
+            # After an error, the sender gets no answer, and gives this server up.
+            with suppress(JournalError, PeerLost):
                 if outbox is not None:
                     await self._send_copies(link, batch, outbox)
+                # A batch without spans ends the answer.
                 await transmit(self._runtime, link, structs.replace(batch, options=[], spans=[]))
-        elif batch.recalled and outbox is not None and batch.recalled[0].startswith(PAUSE):
+        elif outbox is None:
+            return
+        elif request is ServerRequest.PAUSE:
             if node_id not in self._pauses:
                 self._pauses[node_id] = asyncio.Event()
-                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, batch.recalled[0], outbox))
-        elif batch.recalled and outbox is not None:
+                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, tickets[0], outbox))
+        else:
             if node_id in self._pauses:
                 self._pauses[node_id].set()
-            removed = await _recall(outbox, node_id, set(batch.recalled))
-            reports = [DurableOutcome(0, 0, 1, RETURNED if each in removed else KEPT, each) for each in batch.recalled]
+            removed = await _recall(outbox, node_id, set(tickets))
+            reports = []
+            for ticket in tickets:
+                outcome = RETURNED if ticket in removed else KEPT
+                # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
+                reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
             outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
 
     async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
@@ -95,9 +116,8 @@ class ForwardingServer:
         def answer(outcome: str) -> None:
             # The answer must not overtake the reports about messages that were delivered.
             outbox.acks.senders.setdefault(journal_id, node_id)
-            outbox.acks.add_outcome(
-                ReceivedSpan(SequenceKey(journal_id, 0, 0), 1, 1), outcome, ticket, 0, may_wait=False
-            )
+            placeholder = ReceivedSpan(SequenceKey(journal_id, to_agent=0, priority=0), first=1, last=1)
+            outbox.acks.add_outcome(placeholder, outcome, ticket, 0, may_wait=False)
 
         try:
             if not any(link.origin.node_id == node_id and spans for link, spans in self._watched.items()):
@@ -124,8 +144,9 @@ class ForwardingServer:
             batch = structs.replace(request, options=[], spans=[])
             room = BATCH_BYTES
             while spans and (cost_of(spans[0]) <= room or not batch.spans):
-                room -= cost_of(spans[0])
-                add_span(batch, spans[0], node_id, spans.popleft().trace, self._runtime)
+                stored = spans.popleft()
+                room -= cost_of(stored)
+                add_span(batch, stored, node_id, stored.trace, self._runtime)
             if not await transmit(self._runtime, link, batch):
                 raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
 
@@ -140,7 +161,11 @@ class ForwardingServer:
                         await send(queue)
 
     def _is_acceptable(self, span: StoredSpan) -> bool:
-        """The receiver applies the policy. This check only keeps out nodes that may send nothing at all."""
+        """Whether to store a span.
+
+        The receiver applies the policy, so this only keeps out forged spans, and nodes that may send nothing at all.
+        Raises ``DecodeError`` if the target is invalid.
+        """
         if span.target:
             decode_target(span.target)
         acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
@@ -150,12 +175,15 @@ class ForwardingServer:
     async def _commit(
         self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox, spans: list[StoredSpan]
     ) -> None:
+        """Store spans in this node's outbox, and arrange for their outcomes to be reported to the sender."""
         if link not in self._watched:
-            self._watched = {each: spans for each, spans in self._watched.items() if each.closed is None} | {link: {}}
+            self._watched = {other: watched for other, watched in self._watched.items() if other.closed is None}
+            self._watched[link] = {}
         watched = self._watched[link]
         outbox.acks.senders[batch.journal_id] = link.origin.node_id
 
         def report(span: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str) -> None:
+            # This outbox has renumbered the messages. Report them under the numbers that their sender knows.
             shift = span.first - progress.numbers.start
             if outcome == STORED:
                 if span.sequence.to_agent != HELD and len(watched) < MAX_WATCHED:
@@ -166,9 +194,11 @@ class ForwardingServer:
             if progress.has_ended:
                 watched.pop(progress, None)
 
-        sequences = (SequenceKey(batch.journal_id, each.to_agent, each.priority) for each in spans)
-        places = [ReceivedSpan(key, each.first, each.last) for key, each in zip(sequences, spans, strict=True)]
-        commits = [outbox.adopt(each, on_outcome=partial(report, at)) for each, at in zip(spans, places, strict=True)]
+        commits = []
+        for stored in spans:
+            sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
+            as_sent = ReceivedSpan(sequence, stored.first, stored.last)
+            commits.append(outbox.adopt(stored, on_outcome=partial(report, as_sent)))
         await asyncio.gather(*commits)
         self._locator.prepare_delivery()
 

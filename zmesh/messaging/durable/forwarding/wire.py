@@ -1,8 +1,13 @@
-"""Builds and sends the batches between an ephemeral sender and its server."""
+"""Builds and sends the batches between an ephemeral sender and its server.
+
+The sender gives each forwarded span a unique name, its *ticket*. A batch without spans is a ``ServerRequest``. All
+three kinds of request use the wire field ``recalled``, and differ in the first character of its first entry.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import enum
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
@@ -18,14 +23,34 @@ from zmesh.messaging.protocol.frames import DurableBatchOptions, DurableSpan, Fo
 from zmesh.messaging.runtime import NodeRuntime
 
 ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
-SPAN_COST_BYTES: Final = 1024  # about the size of a proof, and of a span's objects
-WINDOW_BYTES: Final = 32 * 1024 * 1024  # the most that a sender keeps in memory of what the server has stored
-COPIES: Final = "*"  # A recalled ticket that begins with this asks for copies of the sender's spans.
-PAUSE: Final = "!"  # One that begins with this asks the server to assign no messages until the sender's next recall.
+# A span's proof, and its objects in memory, each take about this many bytes.
+SPAN_COST_BYTES: Final = 1024
+# A sender keeps up to this many bytes in memory of what its server has stored but not delivered.
+WINDOW_BYTES: Final = 32 * 1024 * 1024
+
+
+class ServerRequest(enum.Enum):
+    """What a sender can ask of its server, apart from storing spans. The value is the prefix of the ticket."""
+
+    RECALL = ""  # Delete the spans with these tickets, because the sender delivers them in another way.
+    SEND_COPIES = "*"  # Send back copies of all spans of this sender.
+    PAUSE = "!"  # Assign no messages until the sender's next RECALL.
+
+    @classmethod
+    def of(cls, ticket: str) -> ServerRequest:
+        """Return the request that the first entry of ``recalled`` stands for."""
+        for request in (cls.SEND_COPIES, cls.PAUSE):
+            if ticket.startswith(request.value):
+                return request
+        return cls.RECALL
+
+    def with_ticket(self, ticket: str) -> str:
+        """Return the entry of ``recalled`` for this request. The server repeats it in its answer."""
+        return self.value + ticket
 
 
 def cost_of(stored: StoredSpan) -> int:
-    """About the bytes that a span needs in a batch, or in memory."""
+    """Estimate how many bytes a span needs in a batch, or in memory."""
     return stored.payload_bytes + RECORD_BYTES * len(stored.senders) + SPAN_COST_BYTES
 
 
@@ -40,16 +65,37 @@ async def with_payloads(table: OutboxTable, rows: list[StoredSpan]) -> AsyncIter
 def add_span(
     batch: ForwardedBatch, stored: StoredSpan, origin: str, headers: dict[str, str] | None, runtime: NodeRuntime
 ) -> None:
-    work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, origin
-    batch.options.append(DurableBatchOptions(len(batch.spans), batch.producer_id, 0, *work, stored.encoding))
-    ttl_ms = ttl_ms_of(stored, runtime) if stored.expires_ms else 0
-    place = stored.to_agent, stored.priority, stored.first, 0, stored.senders
-    message = stored.message_type, stored.timestamp_ms, ttl_ms, stored.message_id, stored.payloads or []
-    batch.spans.append(DurableSpan(*place, *message, stored.group, trace=headers))
+    """Append a span and its options to a batch. ``origin`` is the node that first sent the messages."""
+    options = DurableBatchOptions(
+        at=len(batch.spans),
+        producer_id=batch.producer_id,
+        oldest=0,
+        target=stored.target,
+        attempts=stored.earlier_attempts,
+        is_poison_candidate=stored.is_poison_candidate,
+        origin=origin,
+        encoding=stored.encoding,
+    )
+    span = DurableSpan(
+        to_agent=stored.to_agent,
+        priority=stored.priority,
+        first=stored.first,
+        after=0,
+        senders=stored.senders,
+        message_type=stored.message_type,
+        timestamp=stored.timestamp_ms,
+        ttl_ms=ttl_ms_of(stored, runtime) if stored.expires_ms else 0,
+        message_id=stored.message_id,
+        payloads=stored.payloads or [],
+        group=stored.group,
+        trace=headers,
+    )
+    batch.options.append(options)
+    batch.spans.append(span)
 
 
 async def transmit(runtime: NodeRuntime, link: Outbox, batch: ForwardedBatch) -> bool:
-    """Returns False if the link has had no room for too long. Raises ``PeerLost``."""
+    """Send a batch. Returns False if the link has had no room for too long. Raises ``PeerLost``."""
     route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
     payload = encode_durable(batch)
     with suppress(TimeoutError):

@@ -30,32 +30,35 @@ MAX_NAMED: Final = 3  # A problem's description names at most this many messages
 
 
 class BacklogCursor:
-    """How far a backlog has been searched for one heir's events. ``ahead`` has the next rows, without payloads."""
+    """How far a backlog has been searched for the events of one heir (``QueueHeir``)."""
 
     def __init__(self) -> None:
-        self.after = 0
-        self.ahead: deque[StoredSpan] = deque()
+        self.after = 0  # The rows up to this message number have been read.
+        self.ahead: deque[StoredSpan] = deque()  # These rows were read, without payloads, but not yet assigned.
 
 
 class QueueBacklog:
     """The rows under one queue's address with one priority. Its memory does not depend on their number."""
 
     def __init__(self, stored: StoredSpan) -> None:
-        self.sequence = stored.to_agent, stored.priority
+        self.address = stored.to_agent
+        self.priority = stored.priority
+        self.sequence = self.address, self.priority
         self.queue = cast("GroupQueue", decode_target(stored.target))
-        self.count = 0  # of messages
-        self.removed = 0
+        self.count = 0  # This many messages are waiting.
+        self.removed = 0  # This many rows have been removed so far.
         self.has_own_ids = True  # Each id ends with its message's number here, so finding it needs no search.
         self.payload_bytes = 0
-        self.last = 0  # the number of the newest message
-        self.oldest: list[StoredSpan] = []  # up to ``MAX_NAMED`` rows, and at least one
-        self.origins: set[str] = set()  # the other nodes whose events it has had
-        self.heirs: list[QueueHeir] = []
-        self.ending: GroupState | None = None
-        self.cursors: dict[str, BacklogCursor] = {}  # by the heir's pattern
+        self.last = 0  # The newest message has this number.
+        self.oldest: list[StoredSpan] = []  # The list has at least one row, and at most ``MAX_NAMED``.
+        self.origins: set[str] = set()  # These other nodes have had events in the backlog.
+        self.heirs: list[QueueHeir] = []  # The members of these groups may take the events.
+        self.ending: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
+        self.cursors: dict[str, BacklogCursor] = {}  # The key is the heir's pattern.
         self.has_refused = False  # A cursor has passed an event that its heir's present members may not get.
 
     def is_searched(self, pattern: str) -> bool:
+        """Whether the heir with this pattern has been offered every row."""
         cursor = self.cursors.get(pattern)
         return cursor is not None and not cursor.ahead and cursor.after >= self.last
 
@@ -89,8 +92,10 @@ class QueueBacklogs:
         self._work = shipper.backlog
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
-        self._served: dict[QueueBacklog, None] = {}  # the backlogs that have heirs, or whose group has ended
-        self._at_once = LEAVING_ROWS  # the rows per assignment, which shrinks while commits fail
+        # These backlogs have work to do, because they have heirs, or their group has ended.
+        self._served: dict[QueueBacklog, None] = {}
+        # One transaction assigns at most this many rows. The limit shrinks while commits fail.
+        self._max_assigned_rows = LEAVING_ROWS
 
     def add(self, stored: StoredSpan) -> None:
         """Count a committed row."""
@@ -113,10 +118,12 @@ class QueueBacklogs:
 
     def find_heirs(self, *, everywhere: bool) -> list[QueueBacklog]:
         """Look up who takes the events. Returns the backlogs that have work, by priority and then by age."""
-        for backlog in self.all.values() if everywhere else list(self._served):
+        backlogs = self.all.values() if everywhere else list(self._served)
+        for backlog in backlogs:
             heirs = self._locator.heirs(backlog.queue)
             ending = self._locator.ending_of(backlog.queue)
-            has_new_topics = [heir[:-1] for heir in heirs] != [heir[:-1] for heir in backlog.heirs]
+            topics = [heir.without_members() for heir in heirs]
+            has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
             if has_new_topics or ending is not backlog.ending or (backlog.has_refused and heirs != backlog.heirs):
                 backlog.cursors.clear()
                 backlog.has_refused = False
@@ -126,7 +133,7 @@ class QueueBacklogs:
                 self._served[backlog] = None
             else:
                 self._served.pop(backlog, None)
-        return sorted(self._served, key=lambda each: (-each.sequence[1], each.oldest[0].timestamp_ms))
+        return sorted(self._served, key=lambda backlog: (-backlog.priority, backlog.oldest[0].timestamp_ms))
 
     def must_wait(self, stored: StoredSpan) -> bool:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
@@ -136,32 +143,33 @@ class QueueBacklogs:
     def is_catching_up(self, stored: StoredSpan) -> bool:
         """Whether the member that was chosen for new events has room for their queue's whole backlog too."""
         address = address_of(stored.target)
-        if stored.to_agent in (address, HELD) or not 0 < self._work.work_of(address) <= self._work.room(
-            stored.to_agent
-        ):
+        if stored.to_agent in (address, HELD):
+            return False
+        waiting = self._work.work_of(address)
+        if not 0 < waiting <= self._work.room(stored.to_agent):
             return False
         backlog = self.all.get((address, stored.priority))
         return backlog is None or not backlog.has_refused
 
     async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
         """Return the next rows for an heir, each with its copy for a member, whose room is reserved."""
-        free = [one for one in heir.members if one not in self._work.awaited]
+        free = [agent_id for agent_id in heir.members if agent_id not in self._work.awaited]
         if backlog.is_searched(heir.pattern) or not free:
             return []
         self._work.awaited.update(free)  # Younger events wait, also if room appears during the following steps.
-        if all(self._work.room(one) <= 0 for one in free):
+        if all(self._work.room(agent_id) <= 0 for agent_id in free):
             return []
         cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
         ahead = await self._read_ahead(backlog, cursor)
         chosen: list[tuple[StoredSpan, int]] = []
         size = 0
-        while ahead and size < PAGE_BYTES and len(chosen) < self._at_once:
+        while ahead and size < PAGE_BYTES and len(chosen) < self._max_assigned_rows:
             stored = ahead[0]
             if heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is heir:
                 members = self._locator.allowed(stored, heir.members)
                 backlog.has_refused = backlog.has_refused or not members
                 if members:
-                    member = self._work.least_busy(one for one in members if one in free)
+                    member = self._work.least_busy(agent_id for agent_id in members if agent_id in free)
                     if member is None:
                         break
                     chosen.append((stored, member))
@@ -171,14 +179,19 @@ class QueueBacklogs:
         return await self._copies(backlog, chosen) if chosen else []
 
     async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
+        """Return the cursor's next rows. If it has none, read a page, and drop its obsolete provisional copies."""
         if not cursor.ahead:
             last = backlog.last
-            page = await self.heads(backlog, cursor.after, LEAVING_ROWS if self._work.is_draining else PAGE_ROWS)
+            limit = LEAVING_ROWS if self._work.is_draining else PAGE_ROWS
+            page = await self.heads(backlog, cursor.after, limit)
             cursor.after = page[-1].last if page else last
             unwanted: list[StoredSpan] = []
             for stored in page:
                 has_ended = backlog.queue.unless_replaced_by and self._locator.ending_of(backlog.queue, stored.group)
-                (unwanted if has_ended else cursor.ahead).append(stored)
+                if has_ended:
+                    unwanted.append(stored)
+                else:
+                    cursor.ahead.append(stored)
             await self.drop(backlog, unwanted, GroupState.REPLACED)
         return cursor.ahead
 
@@ -190,6 +203,7 @@ class QueueBacklogs:
     async def _copies(
         self, backlog: QueueBacklog, chosen: list[tuple[StoredSpan, int]]
     ) -> list[tuple[StoredSpan, StoredSpan]]:
+        """Read the payloads of (row, member) pairs, and return (row, copy) pairs. A damaged row counts as lost."""
         payloads = await read_payloads(self._table, [stored.row for stored, _ in chosen])
         copies = []
         for stored, member in chosen:
@@ -229,7 +243,7 @@ class QueueBacklogs:
 
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
         """Stop counting a row that is deleted."""
-        self._at_once = min(2 * self._at_once, LEAVING_ROWS)
+        self._max_assigned_rows = min(2 * self._max_assigned_rows, LEAVING_ROWS)
         backlog.removed += 1
         backlog.count -= len(stored.senders)
         self._work.unreserve(stored.to_agent, len(stored.senders))
@@ -240,7 +254,7 @@ class QueueBacklogs:
 
     def retry(self, backlog: QueueBacklog) -> None:
         """Search a backlog again after a failure of the disk, which may have room for a smaller transaction."""
-        self._at_once = 1
+        self._max_assigned_rows = 1
         backlog.cursors.clear()
 
     async def find_oldest(self, backlog: QueueBacklog) -> None:
@@ -250,7 +264,7 @@ class QueueBacklogs:
             backlog.oldest = oldest
         elif backlog.count and backlog.last == last:
             self._spans.held_bytes -= backlog.payload_bytes
-            self._work.unreserve(backlog.sequence[0], backlog.count)
+            self._work.unreserve(backlog.address, backlog.count)
             backlog.count = 0
             self._end(backlog)
 
@@ -262,7 +276,11 @@ class QueueBacklogs:
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""
         for backlog in list(self.all.values()):
-            after = int(message_id.rpartition(":")[2], 16) - 1 if backlog.has_own_ids else 0
+            after = 0
+            if backlog.has_own_ids:
+                # The id ends with the message's number, so only one page needs to be read.
+                _, _, number = message_id.rpartition(":")
+                after = int(number, 16) - 1
             while 0 <= after < backlog.last and (page := await self.heads(backlog, after, PAGE_ROWS)):
                 if any(message_id in stored.ids() for stored in page):
                     return True

@@ -12,9 +12,11 @@ from zmesh.base.wildcards import WildcardIndex, matches, overlaps
 from zmesh.messaging.durable.locator import GroupQueue, QueueHeir
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 
-Key = tuple[str, str]  # a pattern and a queue name
+# A group is identified by its pattern and its queue name.
+Key = tuple[str, str]
 
-SEEN_MS: Final = 3_600_000  # how often it is recorded that a member is still present
+# At this interval, a group's record notes that a member is still present.
+SEEN_MS: Final = 3_600_000
 MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
 CLOCK_SKEW_MS: Final = 1000  # A group also gets others' waiting events from this long after it began.
 LOOP_PREFIX: Final = "@"  # The ``function`` of a loop begins with this, and has its command in place of a module.
@@ -39,14 +41,16 @@ class GroupTable:
     def __init__(
         self, absence_ms: int, is_served: Callable[[Key], bool], skipped_ms: Callable[[int], int] = lambda _within_ms: 0
     ) -> None:
-        """``is_served`` says whether a group has a running member. Without one, it gets events for ``absence_ms``.
+        """Create an empty table.
 
-        ``skipped_ms`` is that of ``ClockSteps``.
+        ``is_served`` says whether a group has a running member. Without one, the group gets events for ``absence_ms``.
+        ``skipped_ms`` is ``ClockSteps.skipped_ms``: time that the clock has skipped does not count as absence.
         """
         self.records: dict[Key, DurableGroup] = {}
         self.version = 0  # It grows with each change.
         self._index: WildcardIndex[Key] = WildcardIndex()
-        self._succeeded: dict[Key, None] = {}  # the groups that have, or once had, a successor
+        # These groups have, or once had, a successor.
+        self._succeeded: dict[Key, None] = {}
         self._absence_ms = absence_ms
         self._is_served = is_served
         self._skipped_ms = skipped_ms
@@ -73,8 +77,8 @@ class GroupTable:
             return []
         removed = [key for key, group in self.records.items() if not self.is_live(group, now_ms)]
         for key in removed:
-            del self.records[key]
-            self._index.discard(key[0], key)
+            group = self.records.pop(key)
+            self._index.discard(group.pattern, key)
             self._succeeded.pop(key, None)
         return removed
 
@@ -103,7 +107,8 @@ class GroupTable:
     def missed(self, topic: str, served: Iterable[Key], published_ms: int) -> list[GroupQueue]:
         """The queues that had begun when an event was published, but were not among the ``served`` ones."""
         heirs = [heir for key in served for heir in self.heirs(GroupQueue(*key))]
-        have_it = {*heirs, *((self.records[key].successor, key[1]) for key in heirs if key in self.records)}
+        groups = [self.records[key] for key in heirs if key in self.records]
+        have_it = set(heirs) | {(group.successor, group.queue) for group in groups}
         return [
             target
             for target in self.targets(topic, (), published_ms)
@@ -122,7 +127,10 @@ class GroupTable:
         """Yield the queues whose members may handle a stored copy, best first."""
         seen: dict[Key, None] = {}
         key: Key | None = (target.pattern, target.name)
-        while key is not None and key not in seen and key[0] != target.unless_replaced_by:
+        while key is not None and key not in seen:
+            pattern, _ = key
+            if pattern == target.unless_replaced_by:
+                return
             seen[key] = None
             yield key
             key = self.successor_of(key)
@@ -133,7 +141,8 @@ class GroupTable:
         if group is None or group.state is not GroupState.REPLACED or not (chain := list(self.heirs(target))):
             return []
         others = sorted((other.since_ms, other.pattern) for other in self._overlapping(group) if other.key not in chain)
-        return [QueueHeir(pattern, since_ms + CLOCK_SKEW_MS, chain[-1][0]) for since_ms, pattern in others]
+        last_successor, _ = chain[-1]
+        return [QueueHeir(pattern, since_ms + CLOCK_SKEW_MS, last_successor) for since_ms, pattern in others]
 
     def ending_of(self, target: GroupQueue, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if nobody needs a stored copy any more, and otherwise None."""
@@ -171,15 +180,17 @@ class GroupTable:
             for old in overlapping
             if (own.function and old.function == own.function) or former_pattern in (old.pattern, old.successor)
         ]
-        program = own.function.partition(":")[0] + ":"  # a module, or the command of a loop
-        changes = [
-            changed(old, now_ms, state=GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED)
-            for old in versions
-        ] or [
-            changed(old, now_ms, state=GroupState.PRESUMED_REPLACED)
-            for old in overlapping
-            if old.machine == own.machine and old.function.startswith(program) and not self._is_served(old.key)
-        ]
+        changes = []
+        for old in versions:
+            state = GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED
+            changes.append(changed(old, now_ms, state=state))
+        if not versions:
+            # A function's name begins with its module, or with the command of a loop.
+            program, _, _ = own.function.partition(":")
+            for old in overlapping:
+                is_same_program = old.machine == own.machine and old.function.startswith(f"{program}:")
+                if is_same_program and not self._is_served(old.key):
+                    changes.append(changed(old, now_ms, state=GroupState.PRESUMED_REPLACED))
         since_ms = min(group.since_ms for group in (own, *versions))
         own = replace(own, changed_ms=max(now_ms, _after(known)), since_ms=since_ms)
         return [own, *(replace(old, successor=own.pattern) for old in changes)]

@@ -24,8 +24,8 @@ Processes = tuple[tuple[str, int], ...]
 
 
 class LetterCopy(NamedTuple):
-    letter: int  # its number among this node's dead letters
-    node_id: str  # the node that has the original
+    letter: int  # The copy has this number among this node's dead letters.
+    node_id: str  # This node has the original.
 
 
 class LetterCopies:
@@ -45,7 +45,8 @@ class LetterCopies:
         self._is_loaded = False
         self._originals: dict[LetterKey, Processes] = {}
         self._holders: dict[Processes, str] = {}  # These machines were last seen up. The values are their names.
-        self._resolved: dict[LetterKey, str] = {}  # for each copy that was replayed or purged, the original's node
+        # Maps each copy that was replayed or purged to the node that has its original.
+        self._resolved: dict[LetterKey, str] = {}
         self._to_notify: dict[str, None] = {}  # These nodes get their part of ``_resolved`` when they return.
         self._lock = asyncio.Lock()
 
@@ -104,6 +105,7 @@ class LetterCopies:
             self._is_loaded = True
 
     async def _apply(self, node_id: str, processes: Processes, report: LetterReport) -> LetterState:
+        """Store or delete a copy as a report says, and return the answer for the receiver."""
         key = report.key
         copy = self._copies.get(key)
         if report.state is LetterState.RESOLVED or key in self._resolved:

@@ -24,7 +24,7 @@ class ReportedLetters:
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
-        self.incarnation = 0  # of the sender's process that has got the reports
+        self.incarnation = 0  # This process of the sender has been sent the reports.
         self.unresolved: dict[LetterKey, LetterReport] = {}  # These are dead letters, or were replayed and still wait.
         self.unanswered: dict[LetterKey, LetterReport] = {}
         self.copied: set[LetterKey] = set()
@@ -45,7 +45,8 @@ class LetterReporter:
         self._locator = locator
         self._acks = acks
         self._progress = progress
-        self._senders: dict[bytes, ReportedLetters] = {}  # by journal id
+        # The key is the id of the sender's journal.
+        self._senders: dict[bytes, ReportedLetters] = {}
         self._answered = asyncio.Event()
 
     def add(self, stored: StoredSpan, numbers: Iterable[int], failure: FailedAttempts) -> None:

@@ -20,13 +20,12 @@ from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.protocol.frames import (
-    GroupState,
-)
+from zmesh.messaging.protocol.frames import GroupState
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 
-ARRIVAL_S: Final = 2.0  # how long a hand-over waits for the acks of messages that were sent directly
+# A hand-over waits this long for the acknowledgements of messages that were sent directly.
+ARRIVAL_S: Final = 2.0
 
 
 class SpanWriter(Protocol):
@@ -39,7 +38,12 @@ class SpanWriter(Protocol):
 
 
 class Assigner:
-    """Carries out the decisions of ``WorkQueue`` and ``QueueBacklogs``, in one task."""
+    """Carries out the decisions of ``WorkQueue`` and ``QueueBacklogs``, in one task.
+
+    To *assign* a message is to move its row into the sequence of the agent that will handle it. That happens when a
+    queue member has room for more of its backlog, and when the agent of a work item is lost. Forwarding suspends all
+    assignments while it moves rows to another node (``holding`` and ``paused``).
+    """
 
     def __init__(
         self,
@@ -65,9 +69,10 @@ class Assigner:
         self.is_closed = False
         self._removal = asyncio.Lock()  # While it is held, no work is assigned.
         self._ack_arrived = asyncio.Event()
-        self._is_assigning = False  # whether ``_assign`` runs
+        self._is_assigning = False  # The task of ``_assign`` is running.
         self._is_assignment_due = False
-        self._has_mesh_changed = False  # since ``_assign`` has last looked at all backlogs
+        # If true, ``_assign`` must look at all backlogs, and not only at those that had heirs.
+        self._has_mesh_changed = False
 
     def mesh_changed(self) -> None:
         self._has_mesh_changed = True
@@ -106,10 +111,12 @@ class Assigner:
                 self._backlog.awaited.clear()
                 count = len(self._spans.stored)
                 plan = self._work.plan_for_lost_agents()
-                self._is_assignment_due = len(self._spans.stored) < count  # Those of an ended group were dropped.
+                # Planning drops the spans of groups that have ended. After any such progress, run another step.
+                self._is_assignment_due = len(self._spans.stored) < count
                 if plan is not None:
                     await self.store_again(plan)
-                    self._is_assignment_due |= any(span not in self._spans.stored for span, _ in plan.moves)
+                    if any(span not in self._spans.stored for span, _ in plan.moves):
+                        self._is_assignment_due = True
                 everywhere = self._has_mesh_changed
                 self._has_mesh_changed = False
                 for backlog in self.backlogs.find_heirs(everywhere=everywhere):
@@ -124,12 +131,14 @@ class Assigner:
             self._ack_arrived.set()
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
+        """Assign the next rows of a backlog to its heirs, or drop a page if its group has ended."""
         progress = backlog.progress
         if backlog.ending is not None:
             await self.backlogs.drop(backlog, await self.backlogs.heads(backlog, 0, PAGE_ROWS), backlog.ending)
-        for heir in () if backlog.ending else backlog.heirs:
-            if moves := await self.backlogs.choose(backlog, heir):
-                await self._move(backlog, moves)
+        if not backlog.ending:
+            for heir in backlog.heirs:
+                if moves := await self.backlogs.choose(backlog, heir):
+                    await self._move(backlog, moves)
         if backlog.count and (backlog.ending or backlog.progress != progress):
             self._writer.store()
             await self.backlogs.find_oldest(backlog)
@@ -189,7 +198,9 @@ class Assigner:
                 payloads = await read_payloads(self._table, [stored.row for stored in rows])
                 commits = []
                 for stored in rows:
-                    for target in targets_of(stored) if stored.row in payloads else ():
+                    if stored.row not in payloads:
+                        continue
+                    for target in targets_of(stored):
                         copy = stored.part(stored.first, stored.last, payloads[stored.row])
                         copy.to_agent = address_of(target)
                         copy.target = target
@@ -208,7 +219,8 @@ class Assigner:
     ) -> AsyncIterator[list[StoredSpan]]:
         """Yield the wanted rows, oldest first, and assign nothing meanwhile.
 
-        With ``deletes``, this leaves out those that a present agent is getting. If the block raises, all rows stay.
+        With ``deletes``, the rows are deleted after the block, unless it raises. Rows that are being delivered to a
+        present agent are then left out.
         """
         async with self._removal:
             try:
@@ -225,7 +237,8 @@ class Assigner:
                     async for row in self.backlogs.rows(backlog)
                     if is_wanted(row)
                 ]
-                yield [*filter(None, map(self._spans.stored.get, spans)), *(row for _, row in waiting)]
+                remaining = [self._spans.stored[span] for span in spans if span in self._spans.stored]
+                yield remaining + [row for _, row in waiting]
                 if deletes:
                     for span in spans:
                         self._work.remove(span)
@@ -246,7 +259,7 @@ class Assigner:
                 self._runtime.loop.call_soon(self.assign_soon)
 
     async def _wait_for_present_agents(self) -> None:
-        """Messages that are on their way must arrive before later ones that take another path."""
+        """Wait for the messages in transit, which must arrive before later ones that take another path."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
                 while not all(

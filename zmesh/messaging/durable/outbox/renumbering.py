@@ -38,7 +38,8 @@ class Renumberer:
         self._shipper = shipper
         self._machine = shipper.machine
         self._producer_id = producer_id
-        self._conflicts: dict[OutboxKey, tuple[int, int]] = {}  # the first and the last number that the receiver has
+        # Maps a sequence to the first and the last number that are already taken at its receiver.
+        self._conflicts: dict[OutboxKey, tuple[int, int]] = {}
         self.is_running = False  # While this is set, no other messages may be numbered.
         self._waiter: Callable[[], None] | None = None
 
@@ -133,12 +134,14 @@ class Renumberer:
         self._set_paused(sequence, is_paused=True)
         for before, stored in moved.items():
             if before not in self._spans.stored:
-                self._spans.delete_soon(stored)  # it has expired meanwhile
+                # The span has expired during the transaction.
+                self._spans.delete_soon(stored)
                 continue
             shipper.receipts.move(before, sent_span(stored))
             shipper.receipts.forget(before)
             removed = shipper.remove(before)
-            self._spans.held_bytes += removed.payload_bytes  # the same payloads stay, under their new numbers
+            # The same payloads stay in the outbox, under their new numbers.
+            self._spans.held_bytes += removed.payload_bytes
             shipper.apply(self._machine.withdraw(now, before))
             span = shipper.add(stored)
             shipper.apply(

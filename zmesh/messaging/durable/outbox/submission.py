@@ -11,9 +11,7 @@ from zmesh.messaging.durable.receipts import OnSpanOutcome
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.protocol.durable import SPAN_BYTES, SentSpan
-from zmesh.messaging.protocol.frames import (
-    SEALED,
-)
+from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.validation import SendOptions
 
 
@@ -28,12 +26,12 @@ class SubmittedSpan:
         self.stored = stored
         self.options = options  # Further messages with these options may be added.
         self.replaces = replaces  # For reassigned work items, this is their span at the previous agent.
-        # This is the part of the replaced span that is being reassigned.
+        # Only this part of the replaced span is being reassigned.
         self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)
         self.futures: list[asyncio.Future[Receipt]] = []
-        self.room = SPAN_BYTES
-        self.prefix = ""  # the common prefix of the messages' ids
-        self.is_adopted = False
+        self.room = SPAN_BYTES  # The row can take this many more bytes.
+        self.prefix = ""  # The ids of all messages begin with this.
+        self.is_adopted = False  # The span has come from ``DurableOutbox.adopt``, with ids of its own.
         self.on_outcome: OnSpanOutcome | None = None
 
 
@@ -48,7 +46,8 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
         letter.priority,
         first=0,
         last=0,
-        senders=[letter.to_agent],  # other nodes accept messages from this node only if they are from its own agents
+        # Other nodes accept messages from this node only if they are from its own agents.
+        senders=[letter.to_agent],
         message_type=letter.message_type,
         message_id=letter.message_id,
         timestamp_ms=wall_ms,

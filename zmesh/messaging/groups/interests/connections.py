@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from msgspec import Struct
+
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
 from zmesh.messaging.groups.interests.catch_up import CatchUp
@@ -28,6 +30,13 @@ def max_unicast_bytes_of(runtime: NodeRuntime, record: NodeRecord) -> int:
     return runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
 
 
+class PublishingPeer(Struct, frozen=True):
+    """A peer's membership record, and the address of its publish socket if that is known."""
+
+    record: NodeRecord
+    address: PeerAddress | None
+
+
 class PublisherConnections:
     """Lists this node's subscriptions in its record, and connects to the publishers that it needs.
 
@@ -47,9 +56,11 @@ class PublisherConnections:
         away: Collection[str],
         announce: Callable[[tuple[str, ...]], None],
     ) -> None:
-        """``announce`` sets ``subscriptions`` in this node's record. ``away`` has the peers that are dead or left."""
-        # This has each peer's membership record and the address of its publish socket, by node name.
-        self.peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
+        """Begin without any peers.
+
+        ``announce`` sets ``subscriptions`` in this node's record. ``away`` has the peers that are dead or have left.
+        """
+        self.peers: dict[str, PublishingPeer] = {}
         self.is_client = False
         self.mesh_size = 1
         self._runtime = runtime
@@ -95,7 +106,7 @@ class PublisherConnections:
             self._catch_up.joined_at.setdefault(topic, self._runtime.clock())
             for node_id, peer in self._subscriptions.peers.items():
                 feed = peer.feeds.get(topic)
-                if feed is not None and not feed.is_confirmed and self.peers[node_id][0].is_revision_7:
+                if feed is not None and not feed.is_confirmed and self.peers[node_id].record.is_revision_7:
                     self._catch_up.start(peer)
 
     def left(self, topic: bytes) -> None:
@@ -108,7 +119,8 @@ class PublisherConnections:
     def _set_in_groups(self, is_in_groups: bool) -> None:
         if is_in_groups != self._is_in_groups:
             self._is_in_groups = is_in_groups
-            self._update_all(self._older_publishers if self.is_wide else ())
+            if self.is_wide:
+                self._update_all(self._older_publishers)
 
     def _tidy_later(self) -> None:
         if self._tidy_timer is None and not self._is_closed:
@@ -132,7 +144,7 @@ class PublisherConnections:
             self._unicast.send_control(peer.node_id, Withdrawal())
 
     def _is_unused(self, peer: PeerSubscription) -> bool:
-        record, _ = self.peers[peer.node_id]
+        record = self.peers[peer.node_id].record
         invitation = self._invitations.get(peer.node_id)
         reasons = record.publications if invitation is None else (invitation.group, *record.publications)
         is_used = self._subscriptions.has_received(peer)
@@ -149,13 +161,14 @@ class PublisherConnections:
 
     def live_publishers(self) -> list[NodeRecord]:
         """Return the records of the live peers to which this node is connected."""
-        node_ids = () if self._is_closed else self._subscriptions.peers
-        return [self.peers[node_id][0] for node_id in node_ids if node_id not in self._away]
+        if self._is_closed:
+            return []
+        return [self.peers[node_id].record for node_id in self._subscriptions.peers if node_id not in self._away]
 
     def update_peer(self, record: NodeRecord, address: PeerAddress | None) -> None:
         """Follow a peer's latest record. ``address`` is that of its publish socket, if known."""
         self._unlist(record.node_id)
-        self.peers[record.node_id] = record, address
+        self.peers[record.node_id] = PublishingPeer(record, address)
         for pattern in record.publications:
             self._publications.add(pattern, record.node_id)
         if record.publishes and not record.is_revision_7:
@@ -170,8 +183,9 @@ class PublisherConnections:
 
     def _unlist(self, node_id: str) -> None:
         self._older_publishers.pop(node_id, None)
-        for pattern in self.peers[node_id][0].publications if node_id in self.peers else ():
-            self._publications.discard(pattern, node_id)
+        if node_id in self.peers:
+            for pattern in self.peers[node_id].record.publications:
+                self._publications.discard(pattern, node_id)
 
     def set_wide(self, is_wide: bool) -> None:
         self.is_wide = is_wide
@@ -181,9 +195,9 @@ class PublisherConnections:
             return
         # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell which: a
         # peer does not set that flag for broadcasts over the spanning trees.
-        for record, address in self.peers.values():
-            if record.node_id not in self._away:
-                self._connect(record, address)
+        for node_id, peer in self.peers.items():
+            if node_id not in self._away:
+                self._connect(peer.record, peer.address)
 
     def _receive_invitation(self, node_id: str, invitation: PublisherInvitation, _body: bytes | None) -> None:
         if self._is_closed:
@@ -204,7 +218,8 @@ class PublisherConnections:
     def _update_all(self, node_ids: Iterable[str]) -> None:
         for node_id in node_ids:
             if node_id not in self._away:
-                self._update(*self.peers[node_id])
+                peer = self.peers[node_id]
+                self._update(peer.record, peer.address)
 
     def _update(self, record: NodeRecord, address: PeerAddress | None) -> None:
         """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it."""
