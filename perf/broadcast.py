@@ -21,20 +21,18 @@ from harness import runner
 from harness.runner import Contender, Goal, Measured, Results, run_script, seeded
 
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
-from zmesh.messaging.protocol.plumtree import (
-    TRY_S,
+from zmesh.messaging.protocol.trees.codec import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
+from zmesh.messaging.protocol.trees.overlay import TRY_S, Overlay, Rings
+from zmesh.messaging.protocol.trees.plumtree import (
     DeliverBroadcast,
     Gossip,
     LostBroadcasts,
-    Overlay,
     Plumtree,
     Positions,
     PositionsKind,
-    Rings,
     SendTo,
     TreeEffect,
 )
-from zmesh.messaging.protocol.plumtree_codec import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
 from zmesh.testing import Conditions, Delay, Host, Process, World
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------

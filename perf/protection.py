@@ -19,7 +19,8 @@ from harness.runner import run_script, script_parser, spread
 
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
-from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable, StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 from zmesh.security import AuditEntry, AuditEvent, Keystore, Verifier
 from zmesh.security.auditing.log import AuditLog
 from zmesh.security.crypto.sealing import Sealer

@@ -68,7 +68,8 @@ from zmesh.errors import (
     http_status,
 )
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.durable.service import StoredDeadLetters, once
+from zmesh.messaging.durable.idempotency import once
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.explain import Explanation, NodeAccount, why_in_journal
 from zmesh.messaging.groups.retention import Retention

@@ -15,12 +15,10 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from tests.subjects.faults import faults_with_disks
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.protocol.durable.effects import (
     AckStored,
     DeleteMessages,
     DeliverSpan,
-    DurableReceiver,
-    DurableSender,
     ForgetMessages,
     Gap,
     ReceivedSpan,
@@ -32,6 +30,8 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
+from zmesh.messaging.protocol.durable.sender import DurableSender
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage import CommitLog, Crash
 from zmesh.testing.world import Checker, Host, Process, Stream, World

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from msgspec import Struct
 
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.plumtree import (
     DeliverBroadcast,
     LostBroadcasts,
     Plumtree,

@@ -26,7 +26,7 @@ from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.protocol.durable import UNDECODABLE
+from zmesh.messaging.protocol.durable.effects import UNDECODABLE
 from zmesh.node_interface import NodeParts
 from zmesh.registry.health import HealthCheck
 from zmesh.serialization.encoding import name_of, reader_of

@@ -15,7 +15,7 @@ from zmesh.base.model import MessageState, NodeStatus
 from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.durable.service import report_from_journal
+from zmesh.messaging.durable.stopped_node import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id

@@ -31,7 +31,8 @@ from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.definitions import Definitions
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing
-from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.stopped_node import report_messages_elsewhere
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.protocol.loss_log import LossCause

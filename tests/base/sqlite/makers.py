@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from zmesh.base.sqlite.files import JournalLoss, Schema
 from zmesh.base.sqlite.journal import Journal
-from zmesh.messaging.durable.tables import MESSAGES_FILE, UNCHECKED, InboxTable, OutboxTable, StoredSpan
+from zmesh.messaging.durable.storage.rows import UNCHECKED, StoredSpan
+from zmesh.messaging.durable.tables import MESSAGES_FILE, InboxTable, OutboxTable
 
 ROOT = Path(__file__).parents[3]
 SENDER = b"the sender's id."

@@ -14,8 +14,10 @@ import pytest
 from tests.base.sqlite.makers import Told, incoming, opened, outgoing, payload_of, settle
 from zmesh.base.sqlite import files
 from zmesh.errors import JournalError
-from zmesh.messaging.durable import tables as messages
-from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable
+from zmesh.messaging.durable import tables
+from zmesh.messaging.durable.storage import dead_letters, message_table, rows
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
+from zmesh.messaging.durable.tables import InboxTable, OutboxTable
 
 FLIPS = 500
 VERSION_BYTES = range(60, 64)  # the user_version, in the file's header
@@ -131,7 +133,8 @@ def test_with_checksums_a_flipped_payload_is_not_served(tmp_path: Path) -> None:
 
 @pytest.mark.ablation
 def test_without_checksums_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "crc32", lambda data: 0)
+    for module in (tables, dead_letters, message_table, rows):
+        monkeypatch.setattr(module, "crc32", lambda data: 0)
     (served,) = _payload_after_a_flip(tmp_path / "j")
     assert served != payload_of(1)
 

@@ -13,8 +13,9 @@ from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import UNAWAITED_SPANS
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.recipients import Recipients
-from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
-from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchOptions, DurableSpan
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchOptions, DurableSpan
+from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
+from zmesh.messaging.protocol.frames import SEALED
 
 pytestmark = pytest.mark.computes
 

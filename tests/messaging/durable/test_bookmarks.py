@@ -8,7 +8,7 @@ from tests.support.real_meshes import in_loop
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.bookmarks.table import BookmarkTable
 from zmesh.messaging.durable.tables import MESSAGES_FILE
-from zmesh.messaging.protocol.frames import Bookmark
+from zmesh.messaging.protocol.durable.codec import Bookmark
 
 
 def bookmark(to_agent, ended=5, node_id="web"):

@@ -17,8 +17,10 @@ from tests.support.real_meshes import node_of
 from zmesh.base.sqlite.journal import wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.receiver import FORGET_IDLE_S
-from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable
-from zmesh.messaging.protocol.durable import DurableReceiver, Gap, ReceivedSpan, SequenceKey
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
+from zmesh.messaging.durable.tables import InboxTable, OutboxTable
+from zmesh.messaging.protocol.durable.effects import Gap, ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 
 pytestmark = pytest.mark.computes
 

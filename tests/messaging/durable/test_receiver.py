@@ -15,8 +15,8 @@ from zmesh.messaging.durable.dispatch import DispatchedSpan
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
-from zmesh.messaging.protocol.durable import COUNTED_AT_START
-from zmesh.messaging.protocol.frames import MAX_DURABLE_BATCH, AssignmentUpdate, DurableBatchAck
+from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, AssignmentUpdate, DurableBatchAck
+from zmesh.messaging.protocol.durable.receiver import COUNTED_AT_START
 
 pytestmark = pytest.mark.computes
 

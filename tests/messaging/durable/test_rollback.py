@@ -7,8 +7,8 @@ import pytest
 from tests.messaging.durable.test_sender import WORK, Sender, Worker, fill_disk, free_disk, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable import receiver as inbox
-from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_PRODUCERS, UNKNOWN, ProducerHistory
-from zmesh.messaging.protocol.frames import DurableBatch
+from zmesh.messaging.durable.storage.sender_epochs import FORGOTTEN, SPARE_PRODUCERS, UNKNOWN, ProducerHistory
+from zmesh.messaging.protocol.durable.codec import DurableBatch
 
 pytestmark = pytest.mark.computes
 

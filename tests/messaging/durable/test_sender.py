@@ -11,7 +11,7 @@ from zmesh import MessagePriority, MessageState, MessageType
 from zmesh.messaging.durable.receipts import SPARE
 from zmesh.messaging.durable.spans import CACHED_BYTES
 from zmesh.messaging.durable.tables import OutboxTable
-from zmesh.messaging.protocol.work_queue import ABSENT_S
+from zmesh.messaging.protocol.durable.work_queue import ABSENT_S
 
 pytestmark = pytest.mark.computes
 

@@ -6,15 +6,9 @@ from contextlib import closing
 import pytest
 
 from zmesh.base.sqlite.journal import Journal, wait_for
-from zmesh.messaging.durable.tables import (
-    MESSAGES_FILE,
-    MemberTable,
-    OutboxTable,
-    StoredGroupMember,
-    StoredSpan,
-    pack_row,
-    unpack_row,
-)
+from zmesh.messaging.durable.storage.members import MemberTable, StoredGroupMember
+from zmesh.messaging.durable.storage.rows import StoredSpan, pack_row, unpack_row
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 
 
 def message(number, **fields):

@@ -24,15 +24,10 @@ from tests.base.sqlite.makers import (
 )
 from zmesh.base.sqlite.journal import ROWS_A_STATEMENT, wait_for
 from zmesh.errors import InternalError, JournalError
-from zmesh.messaging.durable.tables import (
-    MAX_NUMBER,
-    FailedAttempts,
-    InboxTable,
-    MessageTable,
-    NewDeadLetter,
-    OutboxTable,
-    StoredSpan,
-)
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
+from zmesh.messaging.durable.storage.message_table import MessageTable
+from zmesh.messaging.durable.storage.rows import MAX_NUMBER, StoredSpan
+from zmesh.messaging.durable.tables import InboxTable, OutboxTable
 
 pytestmark = pytest.mark.computes
 

@@ -13,8 +13,8 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
-from zmesh.messaging.protocol.durable import ISOLATION_S
-from zmesh.messaging.protocol.frames import DurableBatchAck
+from zmesh.messaging.protocol.durable.codec import DurableBatchAck
+from zmesh.messaging.protocol.durable.receiver import ISOLATION_S
 
 pytestmark = pytest.mark.computes
 

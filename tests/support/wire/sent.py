@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import astuple, replace
 
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord, TracedDurableRecord
 from zmesh.messaging.protocol.frames import (
     BundleFrame,
-    DurableBatch,
-    DurableRecord,
     EncodedRecordGroup,
     EncodedTopicRecordGroup,
     Frame,
@@ -18,7 +17,6 @@ from zmesh.messaging.protocol.frames import (
     TopicFrame,
     TopicFrameWithOptions,
     TopicRecordGroup,
-    TracedDurableRecord,
     TracedRecordGroup,
     TracedTopicRecordGroup,
 )

@@ -18,6 +18,7 @@ from zmesh.messaging.durable import tables
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs
 from zmesh.messaging.durable.groups.directory import PRESUMED_S
 from zmesh.messaging.durable.outbox.assignment import Assigner
+from zmesh.messaging.durable.storage import dead_letters, message_table, rows
 from zmesh.messaging.durable.work_queue import WorkQueue
 
 BACKLOG = 4 * PAGE_ROWS
@@ -32,8 +33,10 @@ def rows(monkeypatch):
         function = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: counts.update([kind]) or function(*arguments))
 
-    count(tables, "unpack_head", "read")
-    count(tables, "pack_row", "written")
+    for module in (dead_letters, message_table, rows):
+        count(module, "unpack_head", "read")
+    for module in (dead_letters, message_table, tables):
+        count(module, "pack_row", "written")
     count(WorkQueue, "is_unsent", "checked")
     return counts
 
@@ -64,7 +67,7 @@ async def with_backlog(mesh, names="ab"):
 
 def spans_in_memory():
     gc.collect()
-    return sum(isinstance(each, tables.StoredSpan) for each in gc.get_objects())
+    return sum(isinstance(each, rows.StoredSpan) for each in gc.get_objects())
 
 
 @directed

@@ -16,7 +16,7 @@ The terms of this package:
 
 The modules, in the order of a message's path:
 
-- ``service``: ``DurableMessages``, the entry point, which opens the journal; ``once``; the journal of a stopped node
+- ``service``: ``DurableMessages``, the entry point, which opens the journal
 - ``recipients``: who gets the copies of a message to a group, and where agents are
 - ``groups/``: the mesh's directory of durable queue groups, and the backlogs of queue groups
 - ``outbox/``: ``DurableOutbox`` numbers, commits and sends messages, and processes acks
@@ -33,8 +33,9 @@ The modules, in the order of a message's path:
 - ``locator``: targets, and lookups of the mesh's nodes and agents
 - ``spans``: the spans that the outbox and the inbox hold in memory, and their write-back to the journal
 - ``expiry``: TTLs, which do not change when the clock is set
-- ``tables``: the journal's tables and row format
-- ``sender_epochs``: which process numbered which part of a sequence
+- ``tables``: the journal's outbox, inbox and schema, built from the parts in ``storage/``
+- ``stopped_node``: the dead letters and waiting messages of a node that is not running
+- ``idempotency``: ``once``, with which a handler recognizes a redelivered message
 
 The I/O-free state machines of both sides are in ``zmesh.messaging.protocol.durable``.
 """

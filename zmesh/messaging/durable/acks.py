@@ -15,22 +15,24 @@ from msgspec.structs import astuple, replace
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.durable.locator import AgentLocator
-from zmesh.messaging.durable.tables import NewDeadLetter, StoredSpan
+from zmesh.messaging.durable.storage.dead_letters import NewDeadLetter
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import AckStored, DurableReceiver, Gap, ReceivedSpan, SequenceKey
-from zmesh.messaging.protocol.frames import (
+from zmesh.messaging.protocol.durable.codec import (
     MAX_DURABLE_BATCH,
     MAX_ERROR_CHARS,
     BookmarkMessage,
     DurableBatchAck,
     DurableOutcome,
-    Kind,
     LetterAck,
     LetterReport,
     SequencePosition,
     SequenceSpan,
     encode_durable,
 )
+from zmesh.messaging.protocol.durable.effects import AckStored, Gap, ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.runtime import NodeRuntime
 
 # Before a handler starts that may kill this process, wait up to this long for the sender to learn of the attempt.

@@ -15,18 +15,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.messaging.durable.forwarding.proofs import PROOF_HEADER, has_proof
-from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.tables import StoredSpan, consecutive_ids, part_of
-from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
-from zmesh.messaging.protocol.frames import (
-    SEALED,
+from zmesh.messaging.durable.storage.rows import StoredSpan, consecutive_ids, part_of
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchOptions,
     DurableRecord,
     DurableSpan,
     TracedDurableRecord,
-    trace_of,
 )
+from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
+from zmesh.messaging.protocol.frames import SEALED, trace_of
 
 MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's limit, plus its payload.
 DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions

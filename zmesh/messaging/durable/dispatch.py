@@ -15,13 +15,13 @@ from msgspec import Struct
 
 from zmesh.errors import NetworkError, ProtocolViolation
 from zmesh.messaging.durable.forwarding.proofs import headers_for_handler
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.mailboxes.mailbox import QUERY
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
-from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
 from zmesh.messaging.runtime import NodeRuntime
 

@@ -15,7 +15,9 @@ from typing import Final
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, InboxTable, SpanTable, StoredSpan
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import InboxTable, SpanTable
 from zmesh.messaging.runtime import NodeRuntime
 
 CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so that other commits need not wait long.

@@ -16,9 +16,9 @@ from msgspec import Struct
 
 from zmesh.base.model import Capability
 from zmesh.base.wildcards import matches
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.protocol.frames import GroupState
-from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import KEYED
 
 

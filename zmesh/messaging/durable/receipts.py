@@ -15,7 +15,7 @@ from weakref import ref
 
 from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.receipts import Receipt, message_failure
-from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 
 SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate before they are pruned.
 # After this many spans without a call of ``Receipt.handled``, receivers may defer outcomes.

@@ -24,17 +24,20 @@ from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_orig
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
-from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
-from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
+from zmesh.messaging.durable.storage.message_table import MessageJournal
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.durable.tables import DeadLetter, InboxTable
 from zmesh.messaging.durable.work_queue import ReceivedWork
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.protocol.durable.codec import Bookmark, DurableBatch, DurableBatchAck
+from zmesh.messaging.protocol.durable.effects import (
     ENDED,
     AckStored,
     DeleteMessages,
     DeliverSpan,
-    DurableReceiver,
     Gap,
     MakeDeadLetter,
     ReceivedSpan,
@@ -43,7 +46,8 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
-from zmesh.messaging.protocol.frames import SEALED, Bookmark, DurableBatch, DurableBatchAck
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
+from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message

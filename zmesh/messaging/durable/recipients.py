@@ -36,15 +36,16 @@ from zmesh.messaging.durable.locator import (
     is_queue,
 )
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
-from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
+from zmesh.messaging.durable.storage.members import StoredGroupMember
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.groups.groups import Groups, check_sealable
 from zmesh.messaging.groups.memberships import GROUP_TIMEOUT_S
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.protocol.frames import MAX_REPORTED_MEMBERS, AskMembers, GroupState, MembersReport, ReportedMember
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions, checked_payload
 from zmesh.registry.registry import Registry

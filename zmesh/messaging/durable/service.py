@@ -1,39 +1,32 @@
 """The entry point of durable messages (docs/design/04-durable-messages.md).
 
 ``DurableMessages`` opens the node's journal, and creates its two halves: ``DurableOutbox`` (``sender.py``) and
-``DurableInbox`` (``receiver.py``). Further below are ``once``, and the functions for the journal of a stopped node.
+``DurableInbox`` (``receiver.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
-from pathlib import Path
-from types import TracebackType
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import (
-    AgentMessage,
     Capability,
     MessageState,
-    message_sources,
 )
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
-from zmesh.base.public import exported_from
-from zmesh.base.sqlite.files import JournalLoss, holds_messages
-from zmesh.base.sqlite.journal import Done, Journal, wait_for
-from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
+from zmesh.base.sqlite.files import JournalLoss
+from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
@@ -45,45 +38,36 @@ from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.letter_copies.keys import key_of_entry
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
-from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.tables import (
-    MESSAGES_FILE,
-    DeadLetter,
-    InboxTable,
-    MemberTable,
-    MessageJournal,
-    MessageStorage,
-    OutboxTable,
-    StoredGroupMember,
-    StoredSpan,
+from zmesh.messaging.durable.stopped_node import (
+    dead_letter_report,
+    waits_at_receiver,
+    waits_at_sender,
 )
+from zmesh.messaging.durable.storage.members import MemberTable, StoredGroupMember
+from zmesh.messaging.durable.storage.message_table import MessageJournal
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import DeadLetter, MessageStorage
 from zmesh.messaging.durable.takeover import OrphanedWork, WaitingMessages
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import is_durable_id, report_with
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import (
-    MAX_DETAIL_CHARS,
-    SEALED,
+from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchAck,
-    DurableGroup,
     ForwardedBatch,
-    Kind,
     LetterAck,
     LetterKey,
-    MessageReport,
-    RecordGroup,
     decode_durable_ack,
     decode_durable_batch,
 )
+from zmesh.messaging.protocol.frames import SEALED, DurableGroup, Kind, MessageReport, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.validation import SendOptions, check_agent_id, check_destination, checked_letters
+from zmesh.messaging.validation import SendOptions, check_destination, checked_letters
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
-from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.rules import subscription_act
 from zmesh.transport.interfaces import BroadcastSigning
@@ -820,230 +804,7 @@ class PendingBatches:
         return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].batch) else None
 
 
-# -- the effect of a message exactly once ------------------------------------------------------------------------------
-
-_TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMARY KEY) WITHOUT ROWID"
-
-
-@exported_from("zmesh")
-def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
-    """Whether this durable message is handled for the first time, as far as the database of ``connection`` knows.
-
-    Puts the message's id into the table ``zmesh_handled`` of that database, in the transaction that is open there or
-    begins here; commit it together with the effect. If the process dies after that commit, and before zmesh has noted
-    that the message was handled, the handler runs again: then ``once`` returns False, and the handler returns.
-
-        async def deposit(message):
-            with database:                                   # one transaction, committed at the end
-                if zmesh.once(database, message):
-                    database.execute("UPDATE account SET balance = balance + ?", (int(message.payload),))
-
-    (The pattern is known as the idempotent consumer, or inbox.) Raises ``UsageError`` for a connection in autocommit
-    mode without a transaction, where the id would be committed by itself, and for arguments of other types.
-    """
-    _check_types(connection, message)
-    if connection.isolation_level is None and not connection.in_transaction:
-        raise UsageError("once() needs an open transaction: execute BEGIN first, or do not use isolation_level=None")
-    if not connection.in_transaction:
-        connection.execute("BEGIN IMMEDIATE")  # A deferred transaction can fail if another process writes too.
-    connection.execute(_TABLE)
-    added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (message.message_id,))
-    return added.rowcount == 1
-
-
-def _check_types(connection: object, message: object) -> None:
-    if not isinstance(connection, sqlite3.Connection) or not isinstance(message, AgentMessage):
-        raise UsageError(
-            "once(connection, message) takes an open sqlite3.Connection and the message passed to the handler, not "
-            f"{connection!r:.60} and {message!r:.60}"
-        )
-
-
-# -- the journal of a stopped node -------------------------------------------------------------------------------------
-
-
-@exported_from("zmesh")
-class StoredDeadLetters:
-    """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
-
-        with zmesh.StoredDeadLetters(Path("~/.zmesh/default/nodes/desk/messages.sqlite").expanduser()) as letters:
-            letters.replay([letter.letter for letter in letters.all() if "timeout" in letter.error])
-
-    Blocks on the disk. Raises ``JournalError`` if there is no such file, and while the node runs, which locks its
-    journal. ``losses`` lists what was found damaged, each with ``cause``, ``detail`` and ``count``. The list is
-    complete after the ``with``.
-    """
-
-    def __init__(self, path: Path) -> None:
-        if not path.exists():
-            raise JournalError(
-                f"no journal at {path}: that node has never stored durable messages, or uses another home directory"
-            )
-        self.losses: list[JournalLoss] = []
-        """The damage that was found in the journal."""
-        self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
-        try:
-            self.inbox = InboxTable(self._journal)
-            """Internal."""
-        except BaseException:
-            self._journal.close()
-            raise
-
-    def all(self) -> list[DeadLetter]:
-        """The dead letters, the oldest first. Raises ``JournalError``."""
-        return wait_for(self.inbox.dead_letters)
-
-    def replay(self, letters: Iterable[int], to: int | None = None) -> int:
-        """Put dead letters back into the inbox: the node gives them to handlers when it starts. Returns their number.
-
-        With ``to``, the node sends them to that agent.
-        """
-        numbers = checked_letters(letters)
-        if to is not None:
-            return self._resend_dead_letters(numbers, to)
-        found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(numbers, done))
-        # Only the dead letters that were never sent are left now.
-        unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
-        if unsent:
-            self._send(list(map(unsent_span, unsent)), numbers)
-        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(unsent))
-        return len(found) + len(unsent)
-
-    def _resend_dead_letters(self, numbers: list[int], to: int) -> int:
-        check_agent_id(to)
-        found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
-        wall_ms, _ = message_sources.get()
-        self._send([resent_span(letter, to, wall_ms()) for letter in found], numbers)
-        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
-        return len(found)
-
-    def _send(self, spans: list[StoredSpan], letters: list[int]) -> None:
-        """Store messages in the outbox, and delete the dead letters that they were."""
-        wall_ms, _ = message_sources.get()
-        outbox = OutboxTable(self._journal, wall_ms())
-        producer_id = new_producer_id()
-        for span in spans:
-            sequence = (span.to_agent, span.priority)
-            span.producer_id = producer_id
-            outbox.last_numbers[sequence] += 1
-            span.first = span.last = outbox.last_numbers[sequence]
-        wait_for(lambda done: outbox.append(spans, done))
-        self._delete(letters)
-
-    def purge(self, letters: Iterable[int] | None = None) -> int:
-        """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``."""
-        purged = self._delete(None if letters is None else checked_letters(letters))
-        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
-        return purged
-
-    def waiting(self) -> dict[int, int]:
-        """How many durable messages the node has yet to deliver, by the receiver's id. Raises ``JournalError``."""
-        counts: Counter[int] = Counter()
-        for span in OutboxTable(self._journal).load_now():
-            counts[span.to_agent] += len(span.senders)
-        return dict(sorted(counts.items()))
-
-    def purge_waiting(self, to: int | None = None) -> int:
-        """Delete the messages that wait for the agent ``to``, or for any agent. Returns how many there were.
-
-        A message that the receiver's node has stored already may still be handled. Raises ``JournalError``.
-        """
-        if to is not None:
-            check_agent_id(to)
-        outbox = OutboxTable(self._journal)
-        spans = [span for span in outbox.load_now() if to in (None, span.to_agent)]
-
-        def ask(done: Done[int]) -> None:
-            outbox.delete(spans, done)
-
-        wait_for(ask)
-        purged = sum(len(span.senders) for span in spans)
-        target = "waiting messages" if to is None else f"waiting messages to agent {to}"
-        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
-        return purged
-
-    def _delete(self, letters: list[int] | None) -> int:
-        def ask(done: Done[int]) -> None:
-            self.inbox.purge(letters, done)
-
-        purged: int = wait_for(ask)
-        return purged
-
-    def close(self) -> None:
-        """Release the journal, so that the node can start. A second call does nothing."""
-        self._journal.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
-
-
-def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
-    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError``, as for a running node."""
-    if not path.exists():
-        raise JournalError(f"no journal at {path}")
-    journal = Journal(path, MESSAGES_FILE)
-    try:
-        if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
-            return waits_at_sender(is_out=False)
-        inbox = InboxTable(journal)
-        for span in inbox.load_now():
-            if message_id in (ids := span.ids()):
-                number = span.first + ids.index(message_id)
-                return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
-        return dead_letter_report(wait_for(inbox.dead_letters), message_id)
-    finally:
-        journal.close()
-
-
-async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
-    """Report the journals of stopped nodes that hold messages to send.
-
-    This is for a node that was given no name: its messages may wait under the name that it had before. ``journals``
-    returns the files of nodes that do not run, by their names.
-    """
-
-    def holding_messages() -> list[tuple[str, Path]]:
-        return [(name, path) for name, path in sorted(journals().items()) if holds_messages(path)]
-
-    for name, path in await in_thread(holding_messages):
-        reason = (
-            f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
-            f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "
-            f"receiver is permanently gone, find it with 'zmesh dead-letters list --waiting --node {name}', and "
-            f"delete its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
-        )
-        incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
-
-
-# -- reports about messages, for ``why`` -------------------------------------------------------------------------------
-
-
-def waits_at_sender(*, is_out: bool) -> MessageReport:
-    if is_out:
-        return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
-    return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
-
-
-def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
-    progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
-    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
-
-
 def _handled_or_passed_on(handled_by: int) -> MessageReport:
     if handled_by:
         return report_with(MessageState.HANDLED, f"stored on this node, and handled by agent {handled_by}")
     return report_with(MessageState.DELIVERED, "stored on this node, then reassigned to another agent")
-
-
-def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
-    for letter in letters:
-        if letter.message.message_id == message_id:
-            detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
-            cause = LossCause.DEAD_LETTER
-            return MessageReport(0, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
-    return None

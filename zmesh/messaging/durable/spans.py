@@ -17,8 +17,11 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
 from zmesh.messaging.durable.forwarding.proofs import has_proof
-from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable, SpanTable, StoredSpan
-from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, OutboxKey, ReceivedSpan, SentSpan
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
+from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedSpan, SentSpan
+from zmesh.messaging.protocol.durable.receiver import COUNTED_AT_START, DurableReceiver
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
 RETRY_S: Final = 1.0  # the interval between attempts to use a failing disk

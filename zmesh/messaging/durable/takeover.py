@@ -29,9 +29,9 @@ from zmesh.messaging.durable.locator import (
 )
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
-from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 
 # Work is taken over only after this delay. The sender may reassign it first, or this node may still find the sender

@@ -28,13 +28,19 @@ from zmesh.messaging.durable.locator import (
     may_overtake,
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
-from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans
-from zmesh.messaging.durable.tables import StoredSpan
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.protocol.durable.codec import (
+    MAX_DURABLE_BATCH,
+    AssignmentUpdate,
+    DurableBatchAck,
+    SequencePosition,
+    SequenceSpan,
+)
+from zmesh.messaging.protocol.durable.effects import (
     ENDED,
     AckStored,
-    DurableReceiver,
     OutboxKey,
     ReceivedSpan,
     ReceiverEffect,
@@ -42,14 +48,8 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_in,
 )
-from zmesh.messaging.protocol.frames import (
-    MAX_DURABLE_BATCH,
-    AssignmentUpdate,
-    DurableBatchAck,
-    SequencePosition,
-    SequenceSpan,
-)
-from zmesh.messaging.protocol.work_queue import MAX_PREFETCH, AbsenceTracker, Reachability, ranges_of
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
+from zmesh.messaging.protocol.durable.work_queue import MAX_PREFETCH, AbsenceTracker, Reachability, ranges_of
 from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------

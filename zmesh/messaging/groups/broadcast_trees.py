@@ -29,23 +29,20 @@ from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, options_of
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.plumtree import (
-    LONGEST_TRY_S,
-    TRY_S,
+from zmesh.messaging.protocol.trees.codec import LeaveTree, SignedFrame, decode_tree, encode_tree
+from zmesh.messaging.protocol.trees.overlay import LONGEST_TRY_S, TRY_S, Overlay, Rings
+from zmesh.messaging.protocol.trees.plumtree import (
     BroadcastFrame,
     DeliverBroadcast,
     Gossip,
     LostBroadcasts,
-    Overlay,
     Plumtree,
     Positions,
     PositionsKind,
-    Rings,
     SendTo,
     TreeEffect,
     TreeMessage,
 )
-from zmesh.messaging.protocol.plumtree_codec import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import BroadcastSigning
 

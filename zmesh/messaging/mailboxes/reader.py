@@ -23,7 +23,7 @@ from zmesh.messaging.mailboxes.handlers import (
     for_log,
 )
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
-from zmesh.messaging.protocol.durable import UNDECODABLE
+from zmesh.messaging.protocol.durable.effects import UNDECODABLE
 
 logger = logging.getLogger("zmesh.handlers")
 MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the oldest is forgotten.

@@ -15,9 +15,8 @@ in the simulator. docs/spec/ specifies the formats.
 - ``topics``: reliable publish/subscribe, and retained messages.
 - ``arrivals``: whether a missing frame of a topic may still be in transit.
 - ``topic_codec``: published messages that are sent over a link.
-- ``plumtree``, ``plumtree_codec``: epidemic broadcast trees, and their wire format.
-- ``durable``: the sender's and the receiver's side of durable messages.
-- ``work_queue``: durable work items that can be reassigned to another agent.
+- ``trees/``: epidemic broadcast trees, and their wire format.
+- ``durable/``: the sender's and the receiver's side of durable messages.
 """
 
 __all__: list[str] = []

@@ -4,7 +4,8 @@ A *frame* is one ZeroMQ message, and carries numbered *records*. Records that di
 ``RecordGroup``, and share one header. As a result, a 64-byte message takes only 66 bytes, and about 35 ns to encode or
 decode.
 
-This module also defines the payloads of zmesh's internal records, such as control messages and durable batches.
+This module also defines the payloads of zmesh's internal records, such as control messages. Durable batches are in
+``durable/codec.py``.
 
 All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
 new field can be added at the end.
@@ -35,6 +36,9 @@ from zmesh.base.limits import (
 )
 from zmesh.base.model import Encoding, is_number
 from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.messaging.protocol.durable.codec import (
+    DurableRecord,
+)
 from zmesh.messaging.protocol.progress import Progress as Progress
 
 # PROBE asks for an immediate acknowledgement.
@@ -47,16 +51,16 @@ FLAG_ACK_NOW: Final = 4
 FLAG_RESET: Final = 8
 KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
 
-_Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
-_Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
+WireNumber = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+WireTimestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
 # An agent id needs no upper bound here, because MessagePack limits integers to 64 bits.
-_AgentId = Annotated[int, Meta(ge=0)]
+WireAgentId = Annotated[int, Meta(ge=0)]
 # This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Only nodes that announce
 # ``has_policies`` understand the offset.
 SEALED: Final = 6
-_MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
-_Priority = Annotated[int, Meta(ge=0, le=3)]
-_Ttl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
+WireMessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
+WirePriority = Annotated[int, Meta(ge=0, le=3)]
+WireTtl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
 _Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
 TRACEPARENT_CHARS: Final = 55
 _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
@@ -95,7 +99,7 @@ class Kind(enum.IntEnum):
     # Carries a message for one member of a queue group. The payload begins with the group's name and the message's key,
     # separated by a NUL byte.
     QUEUED = 13
-    # Carries broadcasts that nodes forward along a tree (see ``plumtree_codec.py``).
+    # Carries broadcasts that nodes forward along a tree (see ``trees/codec.py``).
     TREE = 15
     # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
     STATE = 16
@@ -133,8 +137,8 @@ class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     kind: TopicControlKind
     topic: _Topic
-    incarnation: _Number
-    position: _Number
+    incarnation: WireNumber
+    position: WireNumber
 
 
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
@@ -148,16 +152,16 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     """
 
     kind: Kind
-    to_agent: _AgentId
-    from_agent: _AgentId
-    message_type: _MessageType
-    priority: _Priority
-    ttl_ms: _Ttl
+    to_agent: WireAgentId
+    from_agent: WireAgentId
+    message_type: WireMessageType
+    priority: WirePriority
+    ttl_ms: WireTtl
     payloads: list[bytes]
     correlations: list[int] | None = None
     ids: list[str] | None = None
-    timestamps: list[_Timestamp] | None = None
-    part: tuple[_Number, _Number] | None = None
+    timestamps: list[WireTimestamp] | None = None
+    part: tuple[WireNumber, WireNumber] | None = None
     # These are class-level defaults, and are not serialized. The subclasses below make them fields.
     encoding = Encoding.BYTES
     is_job_work = False
@@ -227,13 +231,13 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     """
 
     version: int
-    sender_session: _Number
+    sender_session: WireNumber
     # This is 0 if the sender does not know the receiver's session yet.
-    receiver_session: _Number
-    first: _Number
-    ack: _Number
-    limit: _Number
-    timestamp: _Timestamp
+    receiver_session: WireNumber
+    first: WireNumber
+    ack: WireNumber
+    limit: WireNumber
+    timestamp: WireTimestamp
     flags: int
     record_groups: list[RecordGroup]
     controls: list[TopicControl] | None = None
@@ -251,7 +255,7 @@ class BundleFrame(Frame):
     empty ``bundle``.
     """
 
-    age_ms: _Number = 0
+    age_ms: WireNumber = 0
     bundle: list[Annotated[int, Meta(ge=1)]] | None = None
 
 
@@ -270,7 +274,7 @@ class ReceivedFrame(FeatureFrame):
 class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     """Consecutive messages from one agent to a topic. ``keys`` is None if they have no keys."""
 
-    from_agent: _AgentId
+    from_agent: WireAgentId
     payloads: list[bytes]
     keys: list[str] | None = None
     # This is a class-level default, and is not serialized. The subclass ``EncodedTopicRecordGroup`` makes it a field.
@@ -289,10 +293,10 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     All record groups of a frame have the same priority. Earlier versions ignore the priority.
     """
 
-    priority: _Priority = 1
+    priority: WirePriority = 1
     # This identifies the previous frame of equal or higher priority, by the number of its first message. The subscriber
     # must deliver that frame first, so that a frame overtakes only less urgent frames.
-    after: _Number = 0
+    after: WireNumber = 0
 
 
 class EncodedTopicRecordGroup(RankedTopicRecordGroup):
@@ -305,9 +309,9 @@ class TopicFrame(msgspec.Struct, array_like=True, gc=False):
     """A batch of published messages. On the publish socket, it follows a prefix that names the topic."""
 
     version: int
-    incarnation: _Number
+    incarnation: WireNumber
     first: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-    timestamp: _Timestamp
+    timestamp: WireTimestamp
     record_groups: list[TopicRecordGroup]
 
 
@@ -315,10 +319,10 @@ class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The message fields that a user has set explicitly for one broadcast, to override the defaults."""
 
     message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
-    timestamp: _Timestamp
-    message_type: _MessageType
-    priority: _Priority
-    ttl_ms: _Ttl
+    timestamp: WireTimestamp
+    message_type: WireMessageType
+    priority: WirePriority
+    ttl_ms: WireTtl
 
 
 class TopicFrameWithOptions(TopicFrame):
@@ -329,7 +333,7 @@ class TopicFrameWithOptions(TopicFrame):
 
 class ReceivedTopicFrame(TopicFrameWithOptions):
     record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
-    age_ms: _Number = 0  # A retransmitted broadcast has used up this much of its TTL.
+    age_ms: WireNumber = 0  # A retransmitted broadcast has used up this much of its TTL.
 
 
 class _Versioned(msgspec.Struct, array_like=True):
@@ -591,7 +595,7 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
 MAX_DETAIL_CHARS = 500
 
 _ShortText = Annotated[str, Meta(max_length=40)]
-_NodeName = Annotated[str, Meta(max_length=95)]
+WireNodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
 # ``MESSAGE_ID_BYTES`` limits the ids that users choose. The ids that zmesh generates can be longer.
 _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
@@ -601,7 +605,7 @@ MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as 
 class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
-    number: _Number
+    number: WireNumber
     # The request covers this many records, starting at ``number``. Older nodes ignore this field.
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
@@ -612,7 +616,7 @@ class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     ``outcome`` is "handled", or the reason why the record was lost. It is "forgotten" if the node no longer knows.
     """
 
-    number: _Number
+    number: WireNumber
     outcome: _ShortText
     detail: _Detail
     # The outcome applies to this many records. This field is set only if ``AskOutcome.count`` was set.
@@ -622,7 +626,7 @@ class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
 
-    number: _Number
+    number: WireNumber
     count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
     outcome: _ShortText
     detail: _Detail
@@ -635,15 +639,15 @@ class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
     ``allowance`` of None lifts the limit.
     """
 
-    agent: _AgentId
-    priority: _Priority
-    allowance: _Number | None
+    agent: WireAgentId
+    priority: WirePriority
+    allowance: WireNumber | None
 
 
 class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     """Asks a node for the delivery status of a message. ``ticket`` is a request id, which the answer echoes."""
 
-    ticket: _Number
+    ticket: WireNumber
     message_id: _MessageId
 
 
@@ -653,10 +657,10 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     ``when_ms`` is 0 if unknown.
     """
 
-    ticket: _Number
+    ticket: WireNumber
     state: _ShortText
     cause: _ShortText
-    when_ms: _Timestamp
+    when_ms: WireTimestamp
     detail: _Detail
     # This is the id of the message's OpenTelemetry trace, if it is known.
     trace_id: _ShortText = ""
@@ -670,16 +674,16 @@ MAX_POLICIES: Final = 64
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
 
-    ticket: _Number
+    ticket: WireNumber
     # Older nodes ignore the following fields. They also ignore the fields after ``refusals`` in ``PolicyReport`` and
     # ``RefusalsLeft``.
     wants_history: bool = False
     # If this is not 0, the answer should include the policy with this number.
-    wanted: _Number = 0
+    wanted: WireNumber = 0
 
 
-_Refusals = Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
-_OwnRefusals = Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+_Refusals = Annotated[list[tuple[WireNodeName, _Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
+_OwnRefusals = Annotated[list[tuple[_Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
 
 
 class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -688,17 +692,17 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
     """
 
-    ticket: _Number
-    number: _Number
+    ticket: WireNumber
+    number: WireNumber
     refusals: _Refusals = []
     # A new policy can be tested in a dry run. These list the actions that it would newly refuse or newly allow.
     would_refuse: _Refusals = []
     would_allow: _Refusals = []
-    history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
+    history: Annotated[list[WireNumber], Meta(max_length=MAX_POLICIES)] = []
     # This is the requested policy, in its signed form.
     wanted: bytes = b""
     # The digest distinguishes two policies with the same number. It is 0 if the sender does not say.
-    digest: _Number = 0
+    digest: WireNumber = 0
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
@@ -707,7 +711,7 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
     The counts say how often the policy with this ``number`` has denied each action.
     """
 
-    number: _Number
+    number: WireNumber
     refusals: _OwnRefusals
     would_refuse: _OwnRefusals = []
     would_allow: _OwnRefusals = []
@@ -724,17 +728,17 @@ _LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
     """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
 
-    ticket: _Number
+    ticket: WireNumber
     log: _LogId
-    number: _Number
+    number: WireNumber
     hash: _LogHash
 
 
 class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
     """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
 
-    ticket: _Number
-    node_id: _NodeName
+    ticket: WireNumber
+    node_id: WireNodeName
     # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
     # reset before it answers. Older nodes ignore this field. See ``zmesh/security/auditing/reset.py``.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
@@ -747,7 +751,7 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     answering node keeps no audit log, or if it is asked to sign too often.
     """
 
-    ticket: _Number
+    ticket: WireNumber
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
     # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
     # It is None if no reset was requested.
@@ -761,7 +765,7 @@ MAX_REPORTED: Final = 100
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
     """Asks a node for its statistics and problems. It is sent only to nodes that announce ``supports_activity``."""
 
-    ticket: _Number
+    ticket: WireNumber
 
 
 class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -770,20 +774,20 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     ``numbers`` and ``durations`` are keyed by field names of ``Statistics``. The receiver ignores unknown keys.
     """
 
-    ticket: _Number
-    numbers: Annotated[dict[_ShortText, _Number], Meta(max_length=256)]
+    ticket: WireNumber
+    numbers: Annotated[dict[_ShortText, WireNumber], Meta(max_length=256)]
     # Each value is a histogram: (sum of all durations in microseconds, bucket counts).
-    durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
+    durations: Annotated[dict[_ShortText, tuple[WireNumber, list[WireNumber]]], Meta(max_length=16)]
     # This counts the records sent to each peer since its session began.
-    sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]
+    sent_to: Annotated[dict[WireNodeName, WireNumber], Meta(max_length=MAX_REPORTED)]
     # Each value is a pair of message counts: (received in total, still queued or being handled).
-    agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
+    agents: Annotated[dict[WireAgentId, tuple[WireNumber, WireNumber]], Meta(max_length=MAX_REPORTED)] = {}
     # Each problem is (kind, start time, source, reason). This field is None in reports from older nodes.
-    problems: Annotated[list[tuple[_ShortText, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = (
-        None
-    )
-    failures: Annotated[dict[_AgentId, _Number], Meta(max_length=MAX_REPORTED)] = {}
-    errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
+    problems: (
+        Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None
+    ) = None
+    failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
+    errors: Annotated[list[tuple[WireAgentId, WireTimestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
 
 # One ``MembersReport`` lists at most this many group memberships.
@@ -797,7 +801,7 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """
 
     group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
-    agent_id: _AgentId
+    agent_id: WireAgentId
     queue: Annotated[str, Meta(max_length=256)] = ""
     has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
     is_present: bool = True
@@ -823,9 +827,9 @@ class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     It is sent only to nodes that announce ``supports_activity``.
     """
 
-    ticket: _Number
+    ticket: WireNumber
     is_on: bool
-    timeout_ms: _Number
+    timeout_ms: WireNumber
 
 
 class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
@@ -834,8 +838,8 @@ class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16
     ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
     """
 
-    ticket: _Number
-    left: Annotated[dict[_ShortText, _Number], Meta(max_length=16)]
+    ticket: WireNumber
+    left: Annotated[dict[_ShortText, WireNumber], Meta(max_length=16)]
     # If the node has refused the request, this is the reason.
     refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
 
@@ -844,43 +848,43 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The wire format of a ``Loss``, which describes messages that were not delivered or not handled."""
 
     cause: _ShortText
-    when_ms: _Timestamp
+    when_ms: WireTimestamp
     message_id: Annotated[str, Meta(max_length=2 * MESSAGE_ID_BYTES)]
-    count: _Number
-    from_node: _NodeName | None
-    to_node: _NodeName | None
-    from_agent: _AgentId | None
-    to_agent: _AgentId | None
+    count: WireNumber
+    from_node: WireNodeName | None
+    to_node: WireNodeName | None
+    from_agent: WireAgentId | None
+    to_agent: WireAgentId | None
     detail: _Detail
 
 
 class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Asks a node for its recent message losses. It is sent only to nodes that announce ``supports_activity``."""
 
-    ticket: _Number
+    ticket: WireNumber
 
 
 class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
     """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
 
-    ticket: _Number
+    ticket: WireNumber
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
     """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
 
-    ticket: _Number
+    ticket: WireNumber
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
-    since_ms: _Timestamp
-    until_ms: _Timestamp
+    since_ms: WireTimestamp
+    until_ms: WireTimestamp
     refused: bool
 
 
 class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
     """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
 
-    ticket: _Number
+    ticket: WireNumber
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
     # If entries are missing, the report with ``is_last`` gives the reason here.
@@ -895,13 +899,13 @@ _Digest = Annotated[int, Meta(ge=0)]
 class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
     """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
 
-    ticket: _Number
+    ticket: WireNumber
 
 
 class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
     """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
 
-    ticket: _Number
+    ticket: WireNumber
     digest: _Digest
     # This digest is 0 if the node cannot read its file of rulings.
     stored: _Digest
@@ -911,16 +915,16 @@ class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
     """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
 
-    ticket: _Number
-    first: _Number
+    ticket: WireNumber
+    first: WireNumber
 
 
 class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
     """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
 
-    ticket: _Number
+    ticket: WireNumber
     entries: bytes = b""
-    next: _Number = 0
+    next: WireNumber = 0
     refusal: _Detail = ""
 
 
@@ -934,18 +938,18 @@ class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27
     ``from_agent`` wants ``slots`` more slots, and gives back ``unused`` slots.
     """
 
-    agent: _AgentId
-    from_agent: _AgentId
-    slots: _Number
-    priority: _Priority
-    unused: _Number
+    agent: WireAgentId
+    from_agent: WireAgentId
+    slots: WireNumber
+    priority: WirePriority
+    unused: WireNumber
 
 
 class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
     """``agent`` has reserved a concurrency slot for the next request of ``to_agent``."""
 
-    agent: _AgentId
-    to_agent: _AgentId
+    agent: WireAgentId
+    to_agent: WireAgentId
 
 
 class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
@@ -953,11 +957,11 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
 
     name: str
     group_id: bytes
-    last_term: _Number
-    last_index: _Number
-    commit: _Number
-    revision: _Number
-    keys: _Number
+    last_term: WireNumber
+    last_index: WireNumber
+    commit: WireNumber
+    revision: WireNumber
+    keys: WireNumber
     voters: tuple[str, ...]
     # During a membership change (joint consensus), these are the voters of the old configuration.
     outgoing: tuple[str, ...]
@@ -970,14 +974,14 @@ class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
     If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
     """
 
-    ticket: _Number
+    ticket: WireNumber
     recover: ReplicaState | None = None
 
 
 class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     """The answer to ``AskReplicas``."""
 
-    ticket: _Number
+    ticket: WireNumber
     replicas: list[ReplicaState] = []
     refusal: _Detail = ""
 
@@ -989,21 +993,21 @@ SUPPORTS_HISTORY: Final = "supports_history"
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
 
-    ticket: _Number
+    ticket: WireNumber
     # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
     # ``after`` is the highest revision of the statistics received so far.
-    epoch: _Number
-    after: _Number
+    epoch: WireNumber
+    after: WireNumber
     waits: bool = True  # False asks for an answer at once, even if nothing has changed. Ignored before revision 7.
 
 
 class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
-    ticket: _Number
+    ticket: WireNumber
     # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
-    epoch: _Number
-    now_ms: _Timestamp
+    epoch: WireNumber
+    now_ms: WireTimestamp
     records: list[MinuteRecord]
     has_more: bool
 
@@ -1015,7 +1019,7 @@ _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
     """Asks for a node's publishers and subscribers. It is sent only to nodes that announce ``supports_observers``."""
 
-    ticket: _Number
+    ticket: WireNumber
     pattern: _TopicName
 
 
@@ -1023,12 +1027,12 @@ class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """A group to which the node has published."""
 
     group: _TopicName
-    agents: list[_AgentId]
-    messages: _Number
+    agents: list[WireAgentId]
+    messages: WireNumber
     messages_per_s: _Measurement
     bytes_per_s: _Measurement
     idle_s: _Measurement
-    slow_nodes: list[_NodeName]
+    slow_nodes: list[WireNodeName]
     # If true, client processes have published to the group through this node. They are not listed in ``agents``.
     has_clients: bool
 
@@ -1037,17 +1041,17 @@ class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """A group or pattern that an agent of the node has joined."""
 
     group: _TopicName
-    agent_id: _AgentId
+    agent_id: WireAgentId
     mode: _ShortText
     queue: Annotated[str, Meta(max_length=255)]
-    waiting: _Number
+    waiting: WireNumber
     is_slow: bool
 
 
 class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
     """One part of the answer to ``AskTopics``."""
 
-    ticket: _Number
+    ticket: WireNumber
     entries: list[ReportedPublisher | ReportedSubscriber]
     is_last: bool
 
@@ -1075,13 +1079,13 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
 
     pattern: _TopicName
     queue: Annotated[str, Meta(min_length=1, max_length=256)]
-    changed_ms: _Number
+    changed_ms: WireNumber
     state: GroupState
     successor: Annotated[str, Meta(max_length=255)]  # the pattern that replaces this one, or ""
-    since_ms: _Number
+    since_ms: WireNumber
     function: Annotated[str, Meta(max_length=255)]  # the qualified name of its subscriber, or "" if it is unknown
     machine: Annotated[str, Meta(max_length=255)]  # where the group has begun
-    seen_ms: _Number  # when it last had a member; the latest time counts, whichever record has it
+    seen_ms: WireNumber  # when it last had a member; the latest time counts, whichever record has it
     author: Annotated[str, Meta(max_length=255)] = ""  # the node that has written and signed this version
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
@@ -1105,14 +1109,14 @@ class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
 class AskGroups(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
 
-    ticket: _Number
+    ticket: WireNumber
     follows: bool  # The receiver first shares its whole directory, and from then on each change.
 
 
 class AskBacklogs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
     """Asks how many events in the receiver's journal wait for each durable group."""
 
-    ticket: _Number
+    ticket: WireNumber
 
 
 class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1120,14 +1124,14 @@ class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     pattern: _TopicName
     queue: Annotated[str, Meta(max_length=256)]
-    events: _Number
-    oldest_ms: _Number
+    events: WireNumber
+    oldest_ms: WireNumber
 
 
 class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
     """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
 
-    ticket: _Number
+    ticket: WireNumber
     backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
     is_last: bool = True
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
@@ -1142,10 +1146,10 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
     """
 
-    ticket: _Number
+    ticket: WireNumber
     action: Literal["list", "replay", "purge"]
-    node_id: _NodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
-    letters: Annotated[list[_Number], Meta(max_length=MAX_LETTERS)] = []
+    node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
+    letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
     limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
 
 
@@ -1210,325 +1214,6 @@ def decode_control(data: bytes) -> ControlMessage:
     return control
 
 
-# The following types are the payloads of DURABLE_BATCH and DURABLE_ACK records (docs/spec/07-durable.md).
-# Durable messages form a *sequence* if they have the same sending journal, destination agent and priority. The sending
-# process numbers the messages of each sequence. A *producer id* identifies that process.
-
-JOURNAL_ID_BYTES: Final = 16
-# A batch holds at most this many messages. Each list in an acknowledgement holds at most this many entries.
-MAX_DURABLE_BATCH: Final = 4096
-MAX_ERROR_CHARS: Final = 4096
-
-_JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
-_SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-
-
-class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One durable message. ``ttl_ms`` is its remaining lifetime when the batch is made, 0 for no limit."""
-
-    to_agent: _AgentId
-    priority: _Priority
-    number: _SequenceNumber
-    # This is the number of the closest earlier message that the sender still stores, or 0. If the receiver lacks that
-    # message, it reports a gap.
-    after: _Number
-    from_agent: _AgentId
-    message_type: _MessageType
-    # The timestamp is in milliseconds since the epoch, on the sender's clock.
-    timestamp: _Timestamp
-    ttl_ms: _Ttl
-    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
-    payload: bytes
-    # This is the group to which the message was published, if any. Older nodes ignore this field and the next.
-    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
-    # If true, the sender keeps the message until it is handled, and may reassign it to another agent.
-    is_reassignable: bool = False
-
-
-class TracedDurableRecord(DurableRecord, frozen=True):
-    """A durable message with trace headers, which older nodes ignore."""
-
-    trace: TraceHeaders | None = None
-
-
-MAX_TARGET_CHARS: Final = 4096
-
-
-class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Options for the messages of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
-
-    at: _Number
-    # This identifies the process that numbered the messages. It is 0 if the process is unknown.
-    producer_id: _Number
-    # The sender no longer stores any message below this sequence number.
-    oldest: _Number
-    # This is the capability or queue group that the messages were sent to. It is set only if the messages are allowed
-    # to move to another agent.
-    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
-    # Each message has already had this many delivery attempts at other agents.
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-    # If true, a node was lost while it had these messages. One of the messages may have crashed that node.
-    is_poison_candidate: bool = False
-    # If the sender has taken these messages over from another node, this is that node's name.
-    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
-    encoding: Encoding = Encoding.BYTES
-
-
-class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Consecutive durable messages that differ only in their senders and payloads.
-
-    The fields describe the first message, as in ``DurableRecord``. Each following message has the next number and the
-    next id. Spans are sent only to nodes that announce ``supports_durable_spans``.
-    """
-
-    to_agent: _AgentId
-    priority: _Priority
-    first: _SequenceNumber
-    after: _Number
-    senders: list[_AgentId]
-    message_type: _MessageType
-    timestamp: _Timestamp
-    ttl_ms: _Ttl
-    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
-    payloads: Annotated[list[bytes], Meta(min_length=1)]
-    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
-    is_reassignable: bool = False
-    trace: TraceHeaders | None = None
-
-
-class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An ordered batch of durable messages from one sender's journal. It uses either ``messages`` or ``spans``."""
-
-    journal_id: _JournalId
-    messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This identifies the sender's process. Older nodes omit and ignore this field and ``options``.
-    producer_id: _Number = 0
-    options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
-    spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # If true, the receiver may delay reporting that it has handled these messages. The sender sets this flag when it
-    # expects that no caller is waiting for the report.
-    may_defer_outcomes: bool = False
-
-
-class ForwardedBatch(DurableBatch, frozen=True):
-    """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
-
-    # The tickets of a request: usually those of spans to delete (see ``ServerRequest``). The list is empty if the batch
-    # has spans to store. A batch that arrives with None is an ordinary ``DurableBatch``.
-    recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
-
-
-class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
-    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
-
-
-class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A position in the sequence of durable messages to one agent at one priority. ``last`` is a message number."""
-
-    to_agent: _AgentId
-    priority: _Priority
-    last: _Number
-
-
-class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The outcome of ``count`` messages, starting at ``number``: "handled", "handler_error" or "expired"."""
-
-    to_agent: _AgentId
-    priority: _Priority
-    number: _SequenceNumber
-    outcome: Annotated[str, Meta(max_length=40)]
-    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
-    # This identifies the process that numbered the messages.
-    producer_id: _Number = 0
-    # A count above 1 is sent only to nodes with ``supports_durable_spans``.
-    count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1
-
-
-class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The durable messages numbered ``first`` to ``last``. ``producer_id`` is the process that numbered them."""
-
-    to_agent: _AgentId
-    priority: _Priority
-    producer_id: _Number
-    first: _Number
-    last: _Number
-    # This counts the delivery attempts of each message. It is set only in ``DurableBatchAck.attempts``.
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-
-
-class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Tells a receiver which durable messages it must still handle.
-
-    ``left`` lists those messages as inclusive ranges of numbers. The sender has reassigned all other messages up to
-    number ``last`` to other agents.
-    """
-
-    to_agent: _AgentId
-    priority: _Priority
-    last: _Number
-    left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # Each pair is (producer id, last message number that the sender knows of). If the sender's disk was rolled back,
-    # the receiver can have later messages. Those were never reassigned, so the receiver must keep them, even though
-    # ``left`` omits them.
-    known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
-
-
-class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Acknowledges durable messages from one sender's journal.
-
-    ``acked`` reports the stored messages, ``gaps`` the missing messages, and ``handled`` the handlers' outcomes. The
-    sender and the receiver also exchange this structure to agree on reassigning messages to other agents.
-    """
-
-    journal_id: _JournalId
-    acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # Each entry says that the receiver has finished with all messages up to the entry's ``last``.
-    # Older nodes ignore this field and those after it.
-    ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # This requests a status update from the other side. The sender of the messages answers with ``assignments``. The
-    # receiver of the messages answers with ``ended``.
-    asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The sender states which messages the receiver must still handle.
-    assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver acknowledges messages that the sender has sent again after a restart. ``last`` is the number of the
-    # last such duplicate. The receiver may have later messages too.
-    duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver has different messages under these numbers, so the sender must renumber its messages.
-    conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver reports its delivery attempts, so that the count survives if a message moves to another agent.
-    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The sender asks to take messages back, so that another agent can handle them. The receiver answers with ``gone``,
-    # ``attempts`` and ``released``.
-    reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
-    gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver offers to give back the messages after ``last``, which it has not started to handle. The receiver
-    # then waits for the sender's answer in ``assignments``.
-    released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-
-
-class LetterKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Identifies a dead letter by its message's place in the sender's journal."""
-
-    to_agent: _AgentId
-    priority: _Priority
-    number: _SequenceNumber
-    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
-
-
-class LetterState(enum.IntEnum):
-    """What an ephemeral receiver and its sender tell each other about a dead letter."""
-
-    FAILED = 0  # The receiver has the dead letter.
-    COPIED = 1  # The sender has committed a copy.
-    UNKNOWN = 2  # The sender cannot make a copy.
-    RESOLVED = 3  # Neither side needs the dead letter any more.
-
-
-class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of one dead letter. Only FAILED has an ``error`` and ``attempts``."""
-
-    key: LetterKey
-    state: LetterState
-    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-
-
-class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How far the ephemeral node ``node_id`` has come in one sequence of a sender's journal."""
-
-    journal_id: _JournalId
-    to_agent: _AgentId
-    priority: _Priority
-    node_id: _NodeName
-    stored: _Number = 0  # The node has stored the messages up to this number.
-    ended: _Number = 0  # All messages up to this number have ended.
-    # These messages are dead letters. A journal has room for no more of them.
-    failed: Annotated[list[_Number], Meta(max_length=10_000)] = []
-
-
-class BookmarkAction(enum.IntEnum):
-    """The purpose of a ``BookmarkMessage``."""
-
-    STORE = 0
-    FETCH = 1  # The only bookmark names the wanted sequence and node.
-    ANSWER = 2
-
-
-class BookmarkMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A request about bookmarks, or its answer."""
-
-    action: BookmarkAction
-    request_id: _Number
-    bookmarks: Annotated[list[Bookmark], Meta(max_length=MAX_DURABLE_BATCH)]
-
-
-class LetterAck(DurableBatchAck, frozen=True):
-    """An ack about the messages of an ephemeral receiver. Only nodes of revision 9 read these fields."""
-
-    letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    bookmarks: BookmarkMessage | None = None
-
-
-_batch_decoder = LateDecoder(_ReceivedDurableBatch)
-_ack_decoder = LateDecoder(DurableBatchAck)
-_letter_ack_decoder = LateDecoder(LetterAck)
-_PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])  # MessagePack's header of such an array
-
-
-def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
-    return encode(post)
-
-
-def decode_durable_batch(data: bytes) -> ForwardedBatch:
-    """Decode the payload of a DURABLE_BATCH record. Raises only ``ProtocolViolation``."""
-    try:
-        batch = _batch_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation("malformed_post", str(error)) from None
-    if batch.recalled is not None:
-        if batch.messages or len(batch.options) != len(batch.spans):
-            raise ProtocolViolation("malformed_post", "a forwarded batch must have spans, each with its own options")
-    elif bool(batch.messages) == bool(batch.spans):
-        raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")
-    if sum(map(_checked_length, batch.spans)) > MAX_DURABLE_BATCH:
-        raise ProtocolViolation("malformed_post", f"a batch has more than {MAX_DURABLE_BATCH} messages")
-    return batch
-
-
-def _checked_length(span: DurableSpan) -> int:
-    count = len(span.payloads)
-    if len(span.senders) != count:
-        raise ProtocolViolation("malformed_post", f"a span has {count} payloads, but {len(span.senders)} senders")
-    if count > 1 and (span.first + count - 1 > MAX_NUMBER or not _is_countable(span.message_id, count)):
-        raise ProtocolViolation("malformed_post", "the numbers or ids of a span's messages cannot be counted upwards")
-    return count
-
-
-def _is_countable(message_id: str, count: int) -> bool:
-    """Return whether ``count`` consecutive ids can be generated by incrementing ``message_id``.
-
-    The id must end with a colon and a hexadecimal number. The last generated id must fit the length limit.
-    """
-    prefix, _, digits = message_id.rpartition(":")
-    try:
-        first = int(digits, 16)
-    except ValueError:
-        return False
-    return message_id == f"{prefix}:{first:x}" and len(f"{prefix}:{first + count - 1:x}") <= MESSAGE_ID_BYTES
-
-
-def decode_durable_ack(data: bytes) -> DurableBatchAck:
-    """Decode the payload of a DURABLE_ACK record. Raises only ``ProtocolViolation``."""
-    try:
-        return _ack_decoder.decode(data) if data[:1] == _PLAIN_ACK else _letter_ack_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation("malformed_post", str(error)) from None
-
-
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
 # retransmitted topic frames (docs/spec/05-broadcast.md).
 
@@ -1539,9 +1224,9 @@ RETAINED: Final = b"r"
 class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
     """A retained message, with the number under which it was published."""
 
-    number: _Number
-    timestamp: _Timestamp
-    from_agent: _AgentId
+    number: WireNumber
+    timestamp: WireTimestamp
+    from_agent: WireAgentId
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
@@ -1556,10 +1241,10 @@ class RetainedPage(msgspec.Struct, array_like=True, gc=False):
     """
 
     version: int
-    incarnation: _Number
-    last: _Number
-    first: _Number
-    until: _Number
+    incarnation: WireNumber
+    last: WireNumber
+    first: WireNumber
+    until: WireNumber
     records: list[RetainedRecord]
 
 
@@ -1593,8 +1278,8 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
 class Credit(msgspec.Struct, array_like=True, frozen=True):
     """Allows a stream's handler to send up to ``items`` items and ``size`` bytes in total."""
 
-    items: _Number
-    size: _Number
+    items: WireNumber
+    size: WireNumber
 
 
 class _Watch(msgspec.Struct, array_like=True, frozen=True):

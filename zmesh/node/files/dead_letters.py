@@ -17,7 +17,8 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord
 from zmesh.base.sqlite.files import may_have_rows
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.durable.service import DurableMessages, StoredDeadLetters
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc

@@ -16,7 +16,7 @@ from tests.support.processes import start
 from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, agents, in_loop, node_of, until
 from zmesh.messaging.durable.service import MemberCopy
 from zmesh.messaging.durable.tables import InboxTable
-from zmesh.messaging.protocol.frames import DurableBatchAck, SequencePosition
+from zmesh.messaging.protocol.durable.codec import DurableBatchAck, SequencePosition
 from zmesh.messaging.validation import SendOptions
 
 GROUP = "jobs"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.frames import BookmarkAction, BookmarkMessage
+from zmesh.messaging.protocol.durable.codec import BookmarkAction, BookmarkMessage
 
 
 def collect(got, handling_s=0):

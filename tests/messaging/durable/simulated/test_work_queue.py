@@ -10,8 +10,8 @@ import pytest
 
 import zmesh
 from zmesh.messaging.durable.recipients import Recipients
-from zmesh.messaging.durable.tables import MemberTable
-from zmesh.messaging.protocol.durable import DurableReceiver
+from zmesh.messaging.durable.storage.members import MemberTable
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
 
 GROUP, QUEUE = "jobs", "workers"

@@ -13,8 +13,8 @@ from tests.registry.real.test_wide_meshes import WideMesh, heard_by, wide_mesh
 from tests.support.real_meshes import PATIENCE_S, Ear, in_loop, link_of, near_size, node_of, until
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
-from zmesh.messaging.protocol.plumtree import BroadcastFrame, Gossip
-from zmesh.messaging.protocol.plumtree_codec import TREE_TOPIC, SignedFrame, encode_tree
+from zmesh.messaging.protocol.trees.codec import TREE_TOPIC, SignedFrame, encode_tree
+from zmesh.messaging.protocol.trees.plumtree import BroadcastFrame, Gossip
 from zmesh.testing import inspect_node
 
 NODES = 10

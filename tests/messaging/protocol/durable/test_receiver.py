@@ -8,15 +8,10 @@ from collections.abc import Iterable
 import pytest
 
 from zmesh.errors import InternalError
-from zmesh.messaging.protocol.durable import (
-    ATTEMPTS,
-    COUNTED_AT_START,
-    RETRY,
-    UNDO_WAIT_S,
+from zmesh.messaging.protocol.durable.effects import (
     AckStored,
     DeleteMessages,
     DeliverSpan,
-    DurableReceiver,
     Gap,
     MakeDeadLetter,
     ReceivedSpan,
@@ -25,6 +20,7 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
+from zmesh.messaging.protocol.durable.receiver import ATTEMPTS, COUNTED_AT_START, RETRY, UNDO_WAIT_S, DurableReceiver
 
 AGENT = 7
 SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)

@@ -9,17 +9,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zmesh.errors import InternalError, ProtocolViolation
-from zmesh.messaging.protocol.durable import (
-    BATCH_BYTES,
-    LOW_PRIORITY_EVERY,
-    RECORD_BYTES,
-    WINDOW_BYTES,
-    DurableSender,
+from zmesh.messaging.protocol.durable.effects import (
     ForgetMessages,
     RemovalCause,
     SendDurableBatch,
     SenderEffect,
     SentSpan,
+)
+from zmesh.messaging.protocol.durable.sender import (
+    BATCH_BYTES,
+    LOW_PRIORITY_EVERY,
+    RECORD_BYTES,
+    WINDOW_BYTES,
+    DurableSender,
 )
 
 AGENT, PRIORITY = 7, 1
@@ -196,7 +198,7 @@ def test_higher_priorities_go_first_and_lower_ones_have_their_share() -> None:
 
 @pytest.mark.ablation
 def test_without_a_share_the_lower_ones_starve(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.protocol.durable.LOW_PRIORITY_EVERY", 1 << 60)
+    monkeypatch.setattr("zmesh.messaging.protocol.durable.sender.LOW_PRIORITY_EVERY", 1 << 60)
     machine = waiting_for_b([(1, 0), (1, 2)], 20_000, 1000)
     assert {k.priority for batch in send_all(machine, (1,), 160) for k in batch.spans} == {2}
 

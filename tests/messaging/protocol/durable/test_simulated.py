@@ -9,16 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects.durable import DurableSubject, ReceiverProcess, SenderProcess
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.protocol.durable.effects import (
     DeliverSpan,
-    DurableReceiver,
-    DurableSender,
-    InboundSequence,
     ReceiverEffect,
     SendDurableBatch,
     SenderEffect,
     SequenceKey,
 )
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver, InboundSequence
+from zmesh.messaging.protocol.durable.sender import DurableSender
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Draw, draw_scenario, run_trial
 from zmesh.testing.storage import CommitLog

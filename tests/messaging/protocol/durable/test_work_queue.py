@@ -8,11 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.protocol.durable.effects import (
     DeleteMessages,
     DeliverSpan,
-    DurableReceiver,
-    DurableSender,
     ReceivedSpan,
     ReceiverEffect,
     RemovalCause,
@@ -20,7 +18,9 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_in,
 )
-from zmesh.messaging.protocol.work_queue import (
+from zmesh.messaging.protocol.durable.receiver import DurableReceiver
+from zmesh.messaging.protocol.durable.sender import DurableSender
+from zmesh.messaging.protocol.durable.work_queue import (
     ABSENT_S,
     AbsenceTracker,
     AssignedWork,

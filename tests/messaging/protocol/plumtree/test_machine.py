@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.plumtree import (
     BroadcastFrame,
     DeliverBroadcast,
     Gone,

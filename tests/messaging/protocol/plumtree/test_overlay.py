@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zmesh.base.records import Alive, contact_of
-from zmesh.messaging.protocol.plumtree import RETRY_S, TRY_S, NeighbourChanges, Overlay, Rings
+from zmesh.messaging.protocol.trees.overlay import RETRY_S, TRY_S, NeighbourChanges, Overlay, Rings
 from zmesh.registry.protocol.view import ViewStore
 from zmesh.testing.environment import make_record
 

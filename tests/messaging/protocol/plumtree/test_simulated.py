@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.subjects.plumtree import PlumtreeSubject, TreeProcess, neighbours_of
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.plumtree import (
     Announcer,
     DeliverBroadcast,
     Gossip,

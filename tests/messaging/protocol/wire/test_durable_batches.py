@@ -13,7 +13,7 @@ from tests.support.wire.sent import batch_as_sent
 from tests.support.wire.vectors import accepted
 from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import (
+from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchAck,
     DurableBatchOptions,

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from tests.support.wire.ends import check_ends
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.codec import LeaveTree, decode_tree, encode_tree
+from zmesh.messaging.protocol.trees.plumtree import (
     Gone,
     Gossip,
     Graft,
@@ -20,7 +21,6 @@ from zmesh.messaging.protocol.plumtree import (
     Prune,
     TreeMessage,
 )
-from zmesh.messaging.protocol.plumtree_codec import LeaveTree, decode_tree, encode_tree
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
 POSITIONS = st.integers(1, (1 << 63) - 1)

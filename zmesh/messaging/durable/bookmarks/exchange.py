@@ -15,8 +15,8 @@ from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.bookmarks.table import BookmarkTable
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.protocol.durable import SequenceKey
-from zmesh.messaging.protocol.frames import MAX_DURABLE_BATCH, Bookmark, BookmarkAction, BookmarkMessage
+from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, Bookmark, BookmarkAction, BookmarkMessage
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 

@@ -12,8 +12,8 @@ from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.outbox.kept import KeptMessages
 from zmesh.messaging.durable.spans import RETRY_S
-from zmesh.messaging.protocol.durable import OutboxKey
-from zmesh.messaging.protocol.frames import Bookmark
+from zmesh.messaging.protocol.durable.codec import Bookmark
+from zmesh.messaging.protocol.durable.effects import OutboxKey
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 

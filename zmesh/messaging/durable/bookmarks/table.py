@@ -11,8 +11,8 @@ from zlib import crc32
 from msgspec import msgpack
 
 from zmesh.base.process.loop import wait_for_callback
-from zmesh.messaging.durable.tables import MessageJournal
-from zmesh.messaging.protocol.frames import Bookmark
+from zmesh.messaging.durable.storage.message_table import MessageJournal
+from zmesh.messaging.protocol.durable.codec import Bookmark
 
 MAX_STORED_BYTES: Final = 4 * 1024 * 1024  # This is room for about 60,000 sequences. The oldest are deleted first.
 _SERIAL_BYTES: Final = 8

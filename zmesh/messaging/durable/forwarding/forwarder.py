@@ -31,18 +31,13 @@ from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, PAUSED, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.spans import RETRY_S, sent_span
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.durable import BATCH_BYTES
-from zmesh.messaging.protocol.frames import (
-    MAX_DURABLE_BATCH,
-    MAX_TARGET_CHARS,
-    SEALED,
-    DurableOutcome,
-    ForwardedBatch,
-)
+from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, MAX_TARGET_CHARS, DurableOutcome, ForwardedBatch
+from zmesh.messaging.protocol.durable.sender import BATCH_BYTES
+from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import DecodeError, Struct, msgpack
 
 from zmesh.base.limits import MAX_TRACE_HEADERS
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.transport.interfaces import BroadcastSigning
 

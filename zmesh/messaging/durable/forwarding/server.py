@@ -26,16 +26,12 @@ from zmesh.messaging.durable.forwarding.wire import (
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, PAUSED, RETURNED, STORED, SpanProgress
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import BATCH_BYTES, ReceivedSpan, SequenceKey
-from zmesh.messaging.protocol.frames import (
-    DurableBatchAck,
-    DurableOutcome,
-    ForwardedBatch,
-    Kind,
-    encode_durable,
-)
+from zmesh.messaging.protocol.durable.codec import DurableBatchAck, DurableOutcome, ForwardedBatch, encode_durable
+from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable.sender import BATCH_BYTES
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning

@@ -15,11 +15,13 @@ from typing import Final
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.messaging.durable.expiry import ttl_ms_of
 from zmesh.messaging.durable.spans import read_payloads
-from zmesh.messaging.durable.tables import OutboxTable, StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import RECORD_BYTES
-from zmesh.messaging.protocol.frames import DurableBatchOptions, DurableSpan, ForwardedBatch, Kind, encode_durable
+from zmesh.messaging.protocol.durable.codec import DurableBatchOptions, DurableSpan, ForwardedBatch, encode_durable
+from zmesh.messaging.protocol.durable.sender import RECORD_BYTES
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.runtime import NodeRuntime
 
 ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.

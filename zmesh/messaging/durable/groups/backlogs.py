@@ -19,8 +19,8 @@ from zmesh.messaging.durable.locator import (
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
-from zmesh.messaging.durable.tables import StoredSpan, size_in_row
-from zmesh.messaging.protocol.durable import OutboxKey
+from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
+from zmesh.messaging.protocol.durable.effects import OutboxKey
 from zmesh.messaging.protocol.frames import GroupState
 
 PAGE_ROWS: Final = 128  # One step reads or assigns at most this many rows, so it never holds up the event loop.

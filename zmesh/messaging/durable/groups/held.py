@@ -11,7 +11,7 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.table import Key
 from zmesh.messaging.durable.locator import HELD, GroupQueue, decode_target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 

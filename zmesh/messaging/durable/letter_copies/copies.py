@@ -13,8 +13,9 @@ from zmesh.messaging.durable.acks import LETTERS_PER_ACK
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, DeadLetter, FailedAttempts
-from zmesh.messaging.protocol.frames import LetterKey, LetterReport, LetterState
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.tables import DeadLetter
+from zmesh.messaging.protocol.durable.codec import LetterKey, LetterReport, LetterState
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from zmesh.messaging.durable.tables import InboxEntry, StoredSpan
-from zmesh.messaging.protocol.frames import LetterKey
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import InboxEntry
+from zmesh.messaging.protocol.durable.codec import LetterKey
 
 
 def key_in_span(stored: StoredSpan, number: int) -> LetterKey:

@@ -11,9 +11,10 @@ from typing import Final
 from zmesh.messaging.durable.acks import LETTERS_PER_ACK, DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, FailedAttempts, StoredSpan
-from zmesh.messaging.protocol.durable import SequenceKey
-from zmesh.messaging.protocol.frames import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.durable.codec import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 
 REPEAT_S: Final = 2.0  # A report that has not been answered is repeated at this interval.

@@ -17,11 +17,11 @@ from zmesh.messaging.durable.outbox.renumbering import Renumberer
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.protocol.frames import GroupState
-from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 
 # A hand-over waits this long for the acknowledgements of messages that were sent directly.

@@ -14,11 +14,11 @@ from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import WorkQueue
-from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
-from zmesh.messaging.protocol.frames import DurableBatchAck, LetterKey, SequencePosition
-from zmesh.messaging.protocol.work_queue import ABSENT_S
+from zmesh.messaging.protocol.durable.codec import DurableBatchAck, LetterKey, SequencePosition
+from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable.work_queue import ABSENT_S
 from zmesh.messaging.runtime import NodeRuntime
 
 # The node's last reports may arrive after the news that its agent has gone, so its messages are resent only after this.

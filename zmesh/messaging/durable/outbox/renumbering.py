@@ -16,8 +16,8 @@ from zmesh.errors import JournalError, ProtocolViolation
 from zmesh.messaging.durable.expiry import expiry_of
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, read_payloads, sent_span
-from zmesh.messaging.durable.tables import MAX_NUMBER, StoredSpan
-from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+from zmesh.messaging.durable.storage.rows import MAX_NUMBER, StoredSpan
+from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.runtime import NodeRuntime
 
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.

@@ -27,20 +27,18 @@ from zmesh.messaging.durable.outbox.renumbering import Renumberer
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan, resent_span, unsent_span
 from zmesh.messaging.durable.receipts import STORED, OnSpanOutcome, SpanProgress
-from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import OutboxSpans, sent_span
-from zmesh.messaging.durable.tables import MessageJournal, OutboxTable, StoredSpan
+from zmesh.messaging.durable.storage.message_table import MessageJournal
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.durable import RECORD_BYTES, OutboxKey, SentSpan
-from zmesh.messaging.protocol.frames import (
-    SEALED,
-    DurableBatch,
-    DurableBatchAck,
-    DurableOutcome,
-    ForwardedBatch,
-)
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchAck, DurableOutcome, ForwardedBatch
+from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable.sender import RECORD_BYTES
+from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import EventId, SendOptions
 

@@ -18,28 +18,27 @@ from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import (
+from zmesh.messaging.protocol.durable.codec import (
+    MAX_TARGET_CHARS,
+    DurableBatch,
+    DurableBatchOptions,
+    DurableSpan,
+    encode_durable,
+)
+from zmesh.messaging.protocol.durable.effects import (
     ENDED,
-    DurableSender,
     ForgetMessages,
     RemovalCause,
     SendDurableBatch,
     SenderEffect,
     SentSpan,
 )
-from zmesh.messaging.protocol.frames import (
-    MAX_TARGET_CHARS,
-    DurableBatch,
-    DurableBatchOptions,
-    DurableSpan,
-    GroupState,
-    Kind,
-    encode_durable,
-)
+from zmesh.messaging.protocol.durable.sender import DurableSender
+from zmesh.messaging.protocol.durable.work_queue import WorkBacklog
+from zmesh.messaging.protocol.frames import GroupState, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.work_queue import WorkBacklog
 from zmesh.messaging.runtime import NodeRuntime
 
 RECALL_S: Final = 5.0  # how long a server lets senders take back their messages for a node of an earlier version

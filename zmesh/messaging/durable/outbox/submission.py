@@ -8,9 +8,10 @@ import msgspec
 
 from zmesh.errors import UsageError
 from zmesh.messaging.durable.receipts import OnSpanOutcome
-from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.protocol.durable import SPAN_BYTES, SentSpan
+from zmesh.messaging.protocol.durable.effects import SentSpan
+from zmesh.messaging.protocol.durable.sender import SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.validation import SendOptions
 

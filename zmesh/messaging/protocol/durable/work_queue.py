@@ -14,7 +14,8 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
-from zmesh.messaging.protocol.durable import ANY_NUMBER, OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable.receiver import ANY_NUMBER
 
 # A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait in
 # the queue's backlog, from where they can go to any member.

@@ -18,7 +18,7 @@ from zmesh.base.records import (
 )
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TopicFrame, decode_topic_frame
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.plumtree import (
     MAX_SENT_HOPS,
     BroadcastFrame,
     Gone,

@@ -1,0 +1,207 @@
+"""Reads and changes the journal of a node that is not running.
+
+The reports on stored messages, at the end, are the same for a running node, so ``service.py`` uses them too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import MessageState, message_sources
+from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
+from zmesh.base.sqlite.files import JournalLoss, holds_messages
+from zmesh.base.sqlite.journal import Done, Journal, wait_for
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.outbox.sender import new_producer_id
+from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import MESSAGES_FILE, DeadLetter, InboxTable, OutboxTable
+from zmesh.messaging.links.status_reports import report_with
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, MessageReport
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.validation import check_agent_id, checked_letters
+from zmesh.security.auditing.log import AuditEvent, record_file_change
+
+
+@exported_from("zmesh")
+class StoredDeadLetters:
+    """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
+
+        with zmesh.StoredDeadLetters(Path("~/.zmesh/default/nodes/desk/messages.sqlite").expanduser()) as letters:
+            letters.replay([letter.letter for letter in letters.all() if "timeout" in letter.error])
+
+    Blocks on the disk. Raises ``JournalError`` if there is no such file, and while the node runs, which locks its
+    journal. ``losses`` lists what was found damaged, each with ``cause``, ``detail`` and ``count``. The list is
+    complete after the ``with``.
+    """
+
+    def __init__(self, path: Path) -> None:
+        if not path.exists():
+            raise JournalError(
+                f"no journal at {path}: that node has never stored durable messages, or uses another home directory"
+            )
+        self.losses: list[JournalLoss] = []
+        """The damage that was found in the journal."""
+        self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
+        try:
+            self.inbox = InboxTable(self._journal)
+            """Internal."""
+        except BaseException:
+            self._journal.close()
+            raise
+
+    def all(self) -> list[DeadLetter]:
+        """The dead letters, the oldest first. Raises ``JournalError``."""
+        return wait_for(self.inbox.dead_letters)
+
+    def replay(self, letters: Iterable[int], to: int | None = None) -> int:
+        """Put dead letters back into the inbox: the node gives them to handlers when it starts. Returns their number.
+
+        With ``to``, the node sends them to that agent.
+        """
+        numbers = checked_letters(letters)
+        if to is not None:
+            return self._resend_dead_letters(numbers, to)
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(numbers, done))
+        # Only the dead letters that were never sent are left now.
+        unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
+        if unsent:
+            self._send(list(map(unsent_span, unsent)), numbers)
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(unsent))
+        return len(found) + len(unsent)
+
+    def _resend_dead_letters(self, numbers: list[int], to: int) -> int:
+        check_agent_id(to)
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
+        wall_ms, _ = message_sources.get()
+        self._send([resent_span(letter, to, wall_ms()) for letter in found], numbers)
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
+        return len(found)
+
+    def _send(self, spans: list[StoredSpan], letters: list[int]) -> None:
+        """Store messages in the outbox, and delete the dead letters that they were."""
+        wall_ms, _ = message_sources.get()
+        outbox = OutboxTable(self._journal, wall_ms())
+        producer_id = new_producer_id()
+        for span in spans:
+            sequence = (span.to_agent, span.priority)
+            span.producer_id = producer_id
+            outbox.last_numbers[sequence] += 1
+            span.first = span.last = outbox.last_numbers[sequence]
+        wait_for(lambda done: outbox.append(spans, done))
+        self._delete(letters)
+
+    def purge(self, letters: Iterable[int] | None = None) -> int:
+        """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``."""
+        purged = self._delete(None if letters is None else checked_letters(letters))
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
+        return purged
+
+    def waiting(self) -> dict[int, int]:
+        """How many durable messages the node has yet to deliver, by the receiver's id. Raises ``JournalError``."""
+        counts: Counter[int] = Counter()
+        for span in OutboxTable(self._journal).load_now():
+            counts[span.to_agent] += len(span.senders)
+        return dict(sorted(counts.items()))
+
+    def purge_waiting(self, to: int | None = None) -> int:
+        """Delete the messages that wait for the agent ``to``, or for any agent. Returns how many there were.
+
+        A message that the receiver's node has stored already may still be handled. Raises ``JournalError``.
+        """
+        if to is not None:
+            check_agent_id(to)
+        outbox = OutboxTable(self._journal)
+        spans = [span for span in outbox.load_now() if to in (None, span.to_agent)]
+
+        def ask(done: Done[int]) -> None:
+            outbox.delete(spans, done)
+
+        wait_for(ask)
+        purged = sum(len(span.senders) for span in spans)
+        target = "waiting messages" if to is None else f"waiting messages to agent {to}"
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
+        return purged
+
+    def _delete(self, letters: list[int] | None) -> int:
+        def ask(done: Done[int]) -> None:
+            self.inbox.purge(letters, done)
+
+        purged: int = wait_for(ask)
+        return purged
+
+    def close(self) -> None:
+        """Release the journal, so that the node can start. A second call does nothing."""
+        self._journal.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
+    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError``, as for a running node."""
+    if not path.exists():
+        raise JournalError(f"no journal at {path}")
+    journal = Journal(path, MESSAGES_FILE)
+    try:
+        if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
+            return waits_at_sender(is_out=False)
+        inbox = InboxTable(journal)
+        for span in inbox.load_now():
+            if message_id in (ids := span.ids()):
+                number = span.first + ids.index(message_id)
+                return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
+        return dead_letter_report(wait_for(inbox.dead_letters), message_id)
+    finally:
+        journal.close()
+
+
+async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
+    """Report the journals of stopped nodes that hold messages to send.
+
+    This is for a node that was given no name: its messages may wait under the name that it had before. ``journals``
+    returns the files of nodes that do not run, by their names.
+    """
+
+    def holding_messages() -> list[tuple[str, Path]]:
+        return [(name, path) for name, path in sorted(journals().items()) if holds_messages(path)]
+
+    for name, path in await in_thread(holding_messages):
+        reason = (
+            f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
+            f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "
+            f"receiver is permanently gone, find it with 'zmesh dead-letters list --waiting --node {name}', and "
+            f"delete its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
+        )
+        incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
+
+
+def waits_at_sender(*, is_out: bool) -> MessageReport:
+    if is_out:
+        return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
+    return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
+
+
+def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
+    progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
+    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
+
+
+def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
+    for letter in letters:
+        if letter.message.message_id == message_id:
+            detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
+            cause = LossCause.DEAD_LETTER
+            return MessageReport(0, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
+    return None

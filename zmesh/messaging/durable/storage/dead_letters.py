@@ -1,0 +1,181 @@
+"""The table of dead letters: messages that no handler could handle, kept with the reason for later inspection."""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from zmesh.base.sqlite.files import JournalLoss, keep_damaged
+from zmesh.messaging.durable.storage.message_table import (
+    MessageJournal,
+)
+from zmesh.messaging.durable.storage.rows import (
+    CHECKSUM_BYTES,
+    NUMBER_BITS,
+    StoredSpan,
+    pack_row,
+    unpack_head,
+    unpack_row,
+)
+
+MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
+MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
+# A handler's error has the same limit on the wire.
+MAX_ERROR_CHARACTERS: Final = 4096
+_FAILURE: Final = struct.Struct("<QQqI")
+
+
+class FailedAttempts(NamedTuple):
+    """The reason why a message is a dead letter. ``failed_ms`` is in ms since 1970."""
+
+    error: str
+    failed_ms: int
+    attempts: int
+
+
+class NewDeadLetter(NamedTuple):
+    """A message that is about to become a dead letter, by its span's row and its number."""
+
+    row: int
+    number: int
+    failure: FailedAttempts
+    # This many following messages become dead letters too.
+    more: int = 0
+
+
+class DeadLetterTable:
+    """The table of dead letters. Its methods are called in tasks of the journal's thread."""
+
+    def __init__(self, journal: MessageJournal, limit: int = MAX_DEAD_LETTERS) -> None:
+        self.journal = journal
+        self._limit = limit
+        self._last = 0
+        # Caches the number of letters and their total size.
+        self._taken: tuple[int, int] | None = None
+
+    def begin(self, connection: sqlite3.Connection) -> None:
+        """Read the last number, so that none is used twice while the journal is open. Call this first."""
+        ((self._last,),) = connection.execute("SELECT coalesce(max(letter), 0) FROM dead_letters").fetchall()
+
+    def add(
+        self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
+    ) -> int:
+        """Store a message with its row in the inbox. Returns its number. Beyond the limit, the oldest is deleted.
+
+        A message without attempts was refused. It is dropped if there is no room, and 0 is returned: whoever may not
+        send must neither fill the disk, nor push out other letters.
+        """
+        if failure.attempts:
+            self._taken = None
+        elif not self._has_room(connection, len(payload)):
+            detail = (
+                "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
+                "letters"
+            )
+            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
+            return 0
+        self._last += 1
+        packed = _pack_failure(self._last, row, failure)
+        connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, packed))
+        if not failure.attempts:
+            return self._last
+        dropped = connection.execute(
+            "DELETE FROM dead_letters WHERE letter <= "
+            "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
+            (self._limit,),
+        ).rowcount
+        if dropped:
+            detail = (
+                f"the dead-letter queue exceeded {self._limit:,} messages, so the oldest were deleted: replay or "
+                "purge dead letters"
+            )
+            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
+        return self._last
+
+    def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
+        query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
+        count, taken = self._taken or connection.execute(query).fetchone()
+        has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
+        self._taken = (count + 1, taken + size) if has_room else (count, taken)
+        return has_room
+
+    def is_unsent(self, connection: sqlite3.Connection, letter: int) -> bool:
+        """Whether a letter is from ``InboxTable.dead_letter_unsent``."""
+        found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
+        span = None if found is None else unpack_head(*found)
+        return span is not None and bool(span.node)
+
+    def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
+        """Return (letter, message, failure) tuples, oldest first, without payloads. Damaged rows are set aside."""
+        found = []
+        query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
+        for letter, row, head, failure in connection.execute(query).fetchall():
+            opened = unpack_head(row, head)
+            why = _unpack_failure(letter, row, failure)
+            if opened is None or why is None:
+                self._set_aside(connection, letter)
+            else:
+                found.append((letter, opened, why))
+        return found
+
+    def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredSpan]:
+        """The messages of these letters with their payloads. Missing and damaged ones are left out."""
+        query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
+        found = [connection.execute(query, (letter,)).fetchone() for letter in letters]
+        spans = [unpack_row(*row) for row in found if row is not None]
+        return [span for span in spans if span is not None]
+
+    def store_expiries(self, connection: sqlite3.Connection, expiries: Mapping[str, int]) -> None:
+        for letter, listed, _ in self.all(connection):
+            if listed.expires_ms and listed.message_id in expiries:
+                for span in self.read(connection, [letter]):
+                    span.expires_ms = expiries[span.message_id]
+                    _, head, _ = pack_row(span.row >> NUMBER_BITS, span)
+                    connection.execute("UPDATE dead_letters SET head = ? WHERE letter = ?", (head, letter))
+
+    def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
+        """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
+        query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
+        self._taken = None
+        for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
+            if unpack_row(row, head, payload) is None or _unpack_failure(letter, row, failure) is None:
+                self._set_aside(connection, letter)
+                return None
+            connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
+            return row, head, payload
+        return None
+
+    def purge(self, connection: sqlite3.Connection, letters: Iterable[int] | None) -> int:
+        """Delete these letters, or all for None. Returns the number of deleted ones."""
+        self._taken = None
+        if letters is None:
+            return connection.execute("DELETE FROM dead_letters").rowcount
+        doomed = ((letter,) for letter in letters)
+        return max(0, connection.executemany("DELETE FROM dead_letters WHERE letter = ?", doomed).rowcount)
+
+    def _set_aside(self, connection: sqlite3.Connection, letter: int) -> None:
+        query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
+        for row, head, payload in connection.execute(query, (letter,)).fetchall():
+            self.journal.report_loss(keep_damaged(connection, "dead_letters", row, head, payload))
+        connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
+
+
+def _pack_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
+    text = failure.error[:MAX_ERROR_CHARACTERS].encode(errors="replace")
+    body = _FAILURE.pack(letter, row, failure.failed_ms, failure.attempts) + text
+    return body + crc32(body).to_bytes(CHECKSUM_BYTES, "little")
+
+
+def _unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts | None:
+    if not isinstance(packed, bytes) or len(packed) < _FAILURE.size + CHECKSUM_BYTES:
+        return None
+    body = packed[:-CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(packed[-CHECKSUM_BYTES:], "little"):
+        return None
+    own_letter, own_row, failed_ms, attempts = _FAILURE.unpack_from(body)
+    if (own_letter, own_row) != (letter, row):
+        return None
+    return FailedAttempts(body[_FAILURE.size :].decode(), failed_ms, attempts)

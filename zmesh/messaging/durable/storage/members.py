@@ -1,0 +1,83 @@
+"""The stored members of groups. A publisher keeps durable messages for them while they are offline."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Final
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+
+from zmesh.base.sqlite.files import JournalLoss
+from zmesh.base.sqlite.journal import Done
+from zmesh.messaging.durable.storage.message_table import (
+    MessageJournal,
+)
+
+
+class StoredGroupMember(Struct, array_like=True, frozen=True):
+    """An agent's membership in a group."""
+
+    agent_id: int
+    # The agent was last present at this time, in ms since the epoch.
+    seen_ms: int
+    has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
+
+
+class MemberTable:
+    """Who gets this node's durable publications, in rows of ``meta``.
+
+    Each group and queue has a row with its known members, and each record of the directory of durable groups has one.
+    Earlier versions ignore the latter. Loading blocks. A damaged row is reported and deleted.
+    """
+
+    def __init__(self, journal: MessageJournal) -> None:
+        self._journal = journal
+
+    def load_now(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
+        """Load all members. The key is a group or pattern, and the name of its queue, which may be empty."""
+        rows = self._journal.run(partial(self._load, _MEMBERS))
+        return {key: {one.agent_id: one for one in _members_decoder.decode(value)} for key, value in rows.items()}
+
+    def load_groups_now(self) -> list[bytes]:
+        """Load the encoded records of the directory."""
+        return list(self._journal.run(partial(self._load, _GROUPS)).values())
+
+    def _load(self, prefix: str, connection: sqlite3.Connection) -> dict[tuple[str, str], bytes]:
+        found = {}
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{prefix}*",)).fetchall():
+            if isinstance(value, bytes) and crc32(name + value) == checksum:
+                group, queue = name.decode().removeprefix(prefix).split(_SEPARATOR, 1)
+                found[group, queue] = value
+            else:
+                # The name was read as bytes, so it needs the cast.
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
+                detail = f"the stored subscriber list of {name!r} was corrupt, and will be fetched again"
+                self._journal.report_loss(JournalLoss("corrupt_members", detail))
+        return found
+
+    def store_groups(self, groups: Mapping[tuple[str, str], bytes | None], done: Done[None]) -> None:
+        """Replace records of the directory. None deletes one."""
+        self._journal.submit(partial(self._write, _GROUPS, groups), done)
+
+    def store(self, group: str, queue: str, members: Iterable[StoredGroupMember]) -> None:
+        """Replace the stored members of a group and queue."""
+        self._journal.submit(partial(self._write, _MEMBERS, {(group, queue): msgpack.encode(list(members))}))
+
+    def _write(self, prefix: str, rows: Mapping[tuple[str, str], bytes | None], connection: sqlite3.Connection) -> None:
+        for key, value in rows.items():
+            name = prefix + _SEPARATOR.join(key)
+            if value is None:
+                connection.execute("DELETE FROM meta WHERE name = ?", (name,))
+            else:
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+
+_MEMBERS: Final = "members:"
+_SEPARATOR: Final = "\0"  # A row's name has this between the group and the queue.
+_members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
+_GROUPS: Final = "group:"

@@ -1,0 +1,487 @@
+"""What the outbox and the inbox have in common: rows of messages, and the last number of each sequence.
+
+A *sequence* is the numbered messages from one journal to one agent at one priority. Stored names say "stream" for a
+sequence, and "epoch" for the id of the process that numbered its messages, the *producer*.
+
+The last number outlives the messages of its sequence: if a number were used twice, the receiver would drop the second
+message as a duplicate. So the last numbers are stored in two tables, and each row has a checksum: a damaged row is
+restored from the other table.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from zmesh.base.sqlite.files import JournalLoss, Unreadable, keep_damaged
+from zmesh.base.sqlite.journal import BulkStatement, Done, Row, Sink
+from zmesh.errors import JournalError, check
+from zmesh.messaging.durable.storage.rows import (
+    FOLLOWS_BYTES,
+    MAX_NUMBER,
+    NUMBER_BITS,
+    UNCHECKED,
+    StoredSpan,
+    pack_row,
+    unpack_head,
+    unpack_row,
+)
+from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
+
+T = TypeVar("T")
+K = TypeVar("K", bound=tuple[object, ...])
+# A row number is a positive 64-bit integer, which leaves room for 1,048,575 sequences.
+MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1
+RECYCLED_IDS: Final = 256  # Once all ids of sequences are taken, one blocking commit frees this many.
+MAX_VIEW_BYTES: Final = 32 * 1024  # Larger payloads bypass the insert view, whose trigger would copy them.
+MAX_ROW: Final = (1 << 63) - 1
+SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
+
+
+class MessageJournal(Protocol):
+    """The methods of ``Journal`` that these tables need. The simulator has its own implementation."""
+
+    @property
+    def journal_id(self) -> bytes: ...
+
+    def submit(
+        self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, may_wait: bool = False
+    ) -> None: ...
+
+    def store(
+        self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None, *, is_atomic: bool = False
+    ) -> None: ...
+
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[int]], int],
+        items: Sequence[int],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None: ...
+
+    def run(self, work: Callable[[sqlite3.Connection], T]) -> T: ...
+
+    def report_loss(self, loss: JournalLoss) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class ProducerTable:
+    """The ``ProducerHistory`` of a table's sequences: a row of ``meta`` for each.
+
+    Creating this blocks, as it reads them.
+    """
+
+    def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers) -> None:
+        self._journal = journal
+        self._prefix = f"epochs:{table}:"
+        self._sequences = sequences
+        journal.run(self._load)
+        self._unsaved: dict[bytes, None] = {}
+        # The next ``store`` writes these of the unsaved sequences.
+        self._to_write: dict[bytes, None] = {}
+
+    def _load(self, connection: sqlite3.Connection) -> None:
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
+            if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
+                key = bytes.fromhex(name.decode().removeprefix(self._prefix))
+                self._sequences.update(key, starts=value)
+            else:
+                # The name was read as bytes, so it needs the cast.
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
+                detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
+                self._journal.report_loss(JournalLoss("repaired_stream", detail))
+
+    def of(self, key: bytes) -> ProducerHistory:
+        return ProducerHistory(_starts_decoder.decode(self._sequences.get(key).starts))
+
+    def record(self, key: bytes, span: StoredSpan, after: int) -> None:
+        """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
+        history = self.of(key)
+        if history.record(span.producer_id, after, span.oldest):
+            self._sequences.update(key, starts=msgpack.encode(history.starts))
+            self._unsaved[key] = None
+        if key in self._unsaved:
+            self._to_write[key] = None
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
+        """Store rows, and in the same transaction the producer ids that have changed with them.
+
+        ``sink`` must write a single row as ``MessageTable.insert`` does.
+        """
+        if rows and not self._to_write:
+            _, _, payload = rows[0]
+            self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES)
+            return
+        written = {key: self._sequences.get(key).starts for key in self._to_write}
+        self._to_write.clear()
+
+        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+            sink(connection, rows)
+            for key, value in written.items():
+                name = f"{self._prefix}{key.hex()}"
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+        def finish(_: None, error: Exception | None) -> None:
+            for key, starts in written.items():
+                if error is None and starts == self._sequences.get(key).starts:
+                    self._unsaved.pop(key, None)
+            if done is not None:
+                done(None, error)
+
+        if rows:
+            self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
+        else:
+            self._journal.submit(lambda connection: write(connection, ()), finish)
+
+
+_starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
+
+
+class MessageTable:
+    """The outbox or the inbox, with its sequences. All methods but ``ids_of`` run in the journal's thread."""
+
+    def __init__(self, journal: MessageJournal, table: str, max_sequences: int = MAX_SEQUENCES) -> None:
+        self.sequences = SequenceNumbers(f"{table}_streams")
+        self._max_id = max_sequences
+        self._free_ids: deque[int] = deque()
+        self._checked_id = 0  # The search for ids without rows continues after this one.
+        self.journal = journal
+        self._table = table
+        # The last committed row if that is known for certain, and otherwise 0.
+        self._newest_row = 0
+        self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
+        self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
+        self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
+        self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
+        self._heads = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # as above
+        self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
+        self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
+
+    def prepare(self, connection: sqlite3.Connection) -> None:
+        """Create the view for ``insert``, and read the sequences. Call this first."""
+        for statement in _VIEW:
+            connection.execute(statement.format(self._table))
+        self.sequences.read(connection)
+
+    def ids_of(self, keys: Sequence[bytes]) -> list[int]:
+        """The ids under which these sequences can store rows now. Raises ``JournalError``.
+
+        Rows have room for ``MAX_SEQUENCES`` ids. Once all are taken, sequences without rows move to higher ids, where
+        they keep their last numbers. Only then does this block, for the commit that moves sequences.
+        """
+        sequences = self.sequences
+        ids = []
+        for key in keys:
+            sequence = sequences.get(key).id
+            if not 0 < sequence <= self._max_id:
+                if sequences.next_id <= self._max_id:
+                    free = sequences.next_id
+                else:
+                    # Refilling early lets late deletions of old rows finish before their id is used again.
+                    if len(self._free_ids) < RECYCLED_IDS:
+                        self._free_more_ids(set(keys))
+                    free = self._free_ids.popleft()
+                sequences.move(self.journal, {key: free})
+                sequence = free
+            ids.append(sequence)
+        return ids
+
+    def _free_more_ids(self, needed: Container[bytes]) -> None:
+        idle = self.journal.run(partial(self._idle_ids, needed))
+        keys = filter(None, map(self.sequences.key_of, idle))
+        self.sequences.move(self.journal, {key: new for new, key in enumerate(keys, self.sequences.next_id)})
+        self._free_ids += idle
+        if not self._free_ids:
+            raise JournalError(
+                f"the journal has messages of {self._max_id:,} streams (one per agent and priority), which is its "
+                "limit: start the receiving agents, or purge waiting messages and dead letters"
+            )
+
+    def _idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
+        """The next ids that have neither rows nor dead letters."""
+        self._newest_row = 0
+        letters = connection.execute("SELECT row FROM dead_letters").fetchall()
+        skipped = {*self._free_ids, *(row >> NUMBER_BITS for (row,) in letters)}
+        idle = []
+        for _ in range(self._max_id):
+            sequence = self._checked_id = self._checked_id % self._max_id + 1
+            base = sequence << NUMBER_BITS
+            has_rows = connection.execute(self._heads, (base, base | MAX_NUMBER, 1)).fetchall()
+            if not (has_rows or sequence in skipped or self.sequences.key_of(sequence) in needed):
+                idle.append(sequence)
+                if len(idle) == RECYCLED_IDS:
+                    break
+        return idle
+
+    def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+        """Store rows, and the last numbers of their sequences. Only a single row needs no transaction."""
+        self._newest_row = 0
+        if connection.in_transaction:
+            self._inserts.run(connection, rows)
+            self.sequences.write(connection, rows)
+        else:
+            (row,) = rows
+            row_number, _, _ = row
+            connection.execute(self._insert_into_view, row + self.sequences.pack(row_number))
+            self._newest_row = row_number
+
+    def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+        """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
+
+        If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
+        would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
+        """
+        # If the newest row is unknown, this entry is for the id 0, which no sequence has.
+        lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}
+        for row, head, _ in rows:
+            sequence = row >> NUMBER_BITS
+            follows = int.from_bytes(head[FOLLOWS_BYTES], "little")
+            last = lasts.get(sequence)
+            if last is None:
+                last = self.sequences.last(connection, sequence)
+            if follows not in (last, UNCHECKED):
+                raise JournalError(
+                    f"message {follows} of a stream could not be stored, so later messages were not stored either"
+                )
+            lasts[sequence] = row & MAX_NUMBER
+        self.insert(connection, rows)
+
+    def load(
+        self, connection: sqlite3.Connection, after: int = -MAX_ROW, last: int = MAX_ROW, limit: int = -1
+    ) -> list[StoredSpan]:
+        """Load a range of rows without payloads, by sequence and number. Damaged rows are set aside."""
+        while True:
+            rows = connection.execute(self._heads, (after, last, limit)).fetchall()
+            found = [(row, unpack_head(row, head)) for row, head in rows]
+            for row, span in found:
+                if span is None:
+                    self.set_aside(connection, row)
+            spans = [self._interpret(span) for _, span in found if span is not None]
+            if spans or not rows:
+                return spans
+
+    def payloads(self, connection: sqlite3.Connection, rows: Iterable[int]) -> dict[int, list[bytes]]:
+        """Read the payloads of these rows. Missing rows are left out, damaged ones are set aside."""
+        found = [self.undamaged_span(connection, row) for row in rows]
+        return {span.row: span.payloads for span in found if span is not None and span.payloads is not None}
+
+    def undamaged_span(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
+        """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
+        for head, payload in connection.execute(self._one, (row,)).fetchall():
+            if (span := unpack_row(row, head, payload)) is not None:
+                return self._interpret(span)
+            self.set_aside(connection, row)
+        return None
+
+    def _interpret(self, span: StoredSpan) -> StoredSpan:
+        """Correct an outbox span: its row stores the target where ``unpack_head`` expects the sender's node."""
+        if self._table == "outbox":
+            span.target = span.from_node
+            span.from_node = ""
+        return span
+
+    def replace(self, connection: sqlite3.Connection, span: StoredSpan) -> None:
+        """Store a span again that has changed."""
+        row, head, payload = pack_row(span.row >> NUMBER_BITS, span)
+        connection.execute(self._update, (head, payload, row))
+
+    def put_back(self, connection: sqlite3.Connection, packed: Row) -> StoredSpan:
+        """Store a row that was taken from this table before."""
+        connection.execute(self._insert, packed)
+        row, head, _ = packed
+        span = unpack_head(row, head)
+        check(span is not None, "a journal row is corrupt, although it was verified when it was read")
+        return cast("StoredSpan", span)
+
+    def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
+        """Delete rows. Returns the number of deleted ones."""
+        return self._deletes.run(connection, [(row,) for row in rows])
+
+    def set_aside(self, connection: sqlite3.Connection, row: int) -> None:
+        """Move a row that fails its checksum to the table `damaged`."""
+        for head, payload in connection.execute(self._one, (row,)).fetchall():
+            self.journal.report_loss(keep_damaged(connection, self._table, row, head, payload))
+        self.delete(connection, [row])
+
+
+_WRITE: Final = (
+    "INSERT INTO {} VALUES ({}) ON CONFLICT (stream) DO UPDATE "
+    "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
+)
+# An INSERT into this view stores a row and both copies of its number atomically. That is one statement instead of five,
+# and saves a fifth of a commit's CPU time. The view is temporary, so it is not a part of the file's format.
+_NEW_NUMBER: Final = "new.stream, new.key, new.last, new.checksum"
+_VIEW: Final = (
+    "CREATE TEMP VIEW IF NOT EXISTS new_{0} AS SELECT * FROM {0}, {0}_streams WHERE 0",
+    (
+        "CREATE TEMP TRIGGER IF NOT EXISTS store_{0} INSTEAD OF INSERT ON new_{0} BEGIN "  # noqa: S608  # only constants
+        "INSERT INTO {0} VALUES (new.row, new.head, new.payload); "
+        f"{_WRITE.format('{0}_streams', _NEW_NUMBER)}; {_WRITE.format('{0}_streams_copy', _NEW_NUMBER)}; END"
+    ),
+)
+
+
+class SequenceState(Struct, array_like=True, frozen=True):
+    """All that a table remembers of a sequence whose messages have ended."""
+
+    id: int = 0  # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
+    stored: int = 0  # The file has this last number. The inbox does not update the field after the start.
+    last: int = 0  # ``LastNumbers`` reads and writes this value.
+    starts: bytes = msgpack.encode([])  # ``ProducerHistory.starts`` is kept encoded, as in the file.
+
+
+_state_decoder: Final = msgpack.Decoder(SequenceState)
+
+
+class LastNumbers(MutableMapping[K, int]):
+    """A view of each sequence's last number. Every sequence, also an unknown one, has at least ``lowest``."""
+
+    def __init__(self, sequences: SequenceNumbers, layout: struct.Struct, lowest: int = 0) -> None:
+        self._sequences = sequences
+        self._layout = layout
+        self._lowest = lowest
+
+    def __getitem__(self, key: K) -> int:
+        return max(self._sequences.get(self._layout.pack(*key)).last, self._lowest)
+
+    def __setitem__(self, key: K, last: int) -> None:
+        if last != self[key]:
+            self._sequences.update(self._layout.pack(*key), last=last)
+
+    def __delitem__(self, key: K) -> None:
+        raise TypeError("a sequence's last number is never forgotten")
+
+    def __iter__(self) -> Iterator[K]:
+        return cast("Iterator[K]", map(self._layout.unpack, self._sequences.states))
+
+    def __len__(self) -> int:
+        return len(self._sequences.states)
+
+
+class _StoredNumber(NamedTuple):
+    key: bytes
+    last: int
+
+
+class SequenceNumbers:
+    """The state of each sequence in a table, by its ``key``.
+
+    A sender may return at any time, so no sequence is ever forgotten. The states are therefore kept encoded, which
+    takes a third of the memory. Methods with a connection are called in tasks of the journal's thread.
+    """
+
+    def __init__(self, table: str) -> None:
+        check(table in SEQUENCE_TABLES, "the journal's schema has no such table of streams")
+        self._tables = (table, f"{table}_copy")
+        self._write = [_WRITE.format(name, "?, ?, ?, ?") for name in self._tables]
+        self.states: dict[bytes, bytes] = {}
+        # The index is a sequence's id.
+        self._keys: list[bytes | None] = [None]
+        self.repaired = 0
+
+    def read(self, connection: sqlite3.Connection) -> None:
+        """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
+        original, copy = (self._read_copy(connection, table) for table in self._tables)
+        for sequence in sorted(original.keys() | copy.keys()):
+            undamaged = [each for each in (original.get(sequence), copy.get(sequence)) if each is not None]
+            best = max(undamaged, key=lambda each: each.last, default=None)
+            if best is None:
+                raise Unreadable(
+                    f"both copies of the last sequence number of stream {sequence} are corrupt ({self._tables[0]})"
+                )
+            if original.get(sequence) != copy.get(sequence):
+                self.repaired += 1
+                self._put(connection, sequence, *best)
+            key, last = best
+            self._enter(key, sequence, stored=last, last=last)
+
+    def get(self, key: bytes) -> SequenceState:
+        encoded = self.states.get(key)
+        return SequenceState() if encoded is None else _state_decoder.decode(encoded)
+
+    def update(self, key: bytes, **fields: object) -> None:
+        self.states[key] = msgpack.encode(replace(self.get(key), **fields))
+
+    @property
+    def next_id(self) -> int:
+        return len(self._keys)
+
+    def key_of(self, sequence: int) -> bytes | None:
+        return self._keys[sequence] if sequence < len(self._keys) else None
+
+    def move(self, journal: MessageJournal, new_ids: Mapping[bytes, int]) -> None:
+        """Give unused ids to sequences without rows. Blocks if any has had an id. Raises ``JournalError``."""
+        moved = {old: key for key in new_ids if (old := self.get(key).id)}
+
+        def write(connection: sqlite3.Connection) -> None:
+            for old, key in moved.items():
+                if last := self.last(connection, old):
+                    self._put(connection, new_ids[key], key, last)
+                for table in self._tables:
+                    connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old,))  # noqa: S608  # as below
+
+        if moved:
+            journal.run(write)
+        for old in moved:
+            self._keys[old] = None
+        for key, sequence in new_ids.items():
+            self._enter(key, sequence)
+
+    def last(self, connection: sqlite3.Connection, sequence: int) -> int:
+        """The last number stored of a sequence, or 0, as seen by this transaction."""
+        query = f"SELECT last FROM {self._tables[0]} WHERE stream = ?"  # noqa: S608  # a name of the schema's
+        found = connection.execute(query, (sequence,)).fetchone()
+        return 0 if found is None else int(found[0])
+
+    def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
+        """Store the last number of each sequence in ``rows``. Within a sequence, numbers must ascend."""
+        last_rows = {row >> NUMBER_BITS: row for row, _, _ in rows}
+        packed = list(map(self.pack, last_rows.values()))
+        for statement in self._write:
+            connection.executemany(statement, packed)
+
+    def pack(self, row: int) -> tuple[int, bytes, int, int]:
+        """The columns for a sequence that ends with this row of messages."""
+        sequence = row >> NUMBER_BITS
+        last = row & MAX_NUMBER
+        key = cast("bytes", self._keys[sequence])
+        return sequence, key, last, _sequence_checksum(sequence, key, last)
+
+    def _enter(self, key: bytes, sequence: int, **fields: int) -> None:
+        self._keys += [None] * (sequence + 1 - len(self._keys))
+        self._keys[sequence] = key
+        self.update(key, id=sequence, **fields)
+
+    def _put(self, connection: sqlite3.Connection, sequence: int, key: bytes, last: int) -> None:
+        for table in self._tables:
+            statement = f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)"  # noqa: S608  # a name of the schema's
+            connection.execute(statement, (sequence, key, last, _sequence_checksum(sequence, key, last)))
+
+    @staticmethod
+    def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, _StoredNumber | None]:
+        """The key and the last number of each sequence, or None if its checksum is wrong."""
+        found: dict[int, _StoredNumber | None] = {}
+        query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
+        for sequence, key, last, checksum in connection.execute(query):
+            is_undamaged = (
+                isinstance(key, bytes) and isinstance(last, int) and _sequence_checksum(sequence, key, last) == checksum
+            )
+            found[sequence] = _StoredNumber(key, last) if is_undamaged else None
+        return found
+
+
+def _sequence_checksum(sequence: int, key: bytes, last: int) -> int:
+    return crc32(b"%d %d " % (sequence, last) + key)

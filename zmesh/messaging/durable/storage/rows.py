@@ -1,0 +1,353 @@
+"""``StoredSpan``, and how it is stored in the three columns of a row: (row, head, payload).
+
+SQLite does not check the contents of its pages, so each row has checksums. The head has all fields of a span, and the
+payload's length and CRC-32. The head's own CRC-32 also covers the row's number, and so detects a row in the wrong
+place. A span can be checked without reading its payload. (The fields have no columns of their own: the checksum needs
+them packed anyway, and SQLite binds three values faster than twelve.)
+
+A row's number has the sequence in its upper bits and the number of its last message in the lower ones. So the rows of
+a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have ended.
+
+The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array: then the
+byte of the message type includes ``SEVERAL``, and four bytes with their count precede the strings. If that byte also
+includes ``MIXED``, the agents that sent them follow, with eight bytes each. Files of version 1 have only rows of one
+message.
+
+The strings of a head are the id of its first message, and ``from_node`` in the inbox, or ``target`` in the outbox.
+
+From version 3 on, the last string may continue after a NUL: with ``REASSIGNABLE`` if the sender keeps a copy,
+and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers of a
+trace, and four bytes with their length.
+
+From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array, and four bytes with its
+length. The array has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts`` and
+``is_poison_candidate``. A count of -1 in the table ``attempts`` marks a message that has ended.
+
+From version 5 on, that array ends with the encoding, unless it is BYTES.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from zmesh.base.model import Encoding
+from zmesh.base.sqlite.journal import Row
+from zmesh.errors import check
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+
+NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
+MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
+UNCHECKED: Final = (1 << 64) - 1
+CHECKSUM_BYTES: Final = 4
+
+
+class StoredSpan(Struct):
+    """Consecutive messages of one sequence that were sent or received together. They share one row.
+
+    A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is the part of it from
+    number ``first`` to ``last``. Storing, sending and deleting a span costs little more than a single message.
+    """
+
+    to_agent: int
+    priority: int
+    first: int
+    last: int
+    senders: list[int]  # The list has the sending agent of each message.
+    message_type: int
+    message_id: str  # The first message has this id, and the other ids count upwards from it.
+    timestamp_ms: int
+    expires_ms: int  # The time is by this machine's wall clock. With 0, the messages never expire.
+    payloads: list[bytes] | None  # None means that the payloads must be read from the journal.
+    payload_bytes: int
+    # In the inbox, these identify the node that sent the span, and its journal.
+    from_node: str = ""
+    journal_id: bytes = b""
+    # The inbox stores the span only if its sequence currently ends at this number, which is 0 for an empty sequence.
+    follows: int = UNCHECKED
+    row: int = 0
+    attempts: dict[int, int] = {}  # Maps a message's number to its count of delivery attempts.
+    group: str = ""  # The messages were published to this group, if any.
+    is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span (inbox only).
+    payload_checksum: int = 0
+    ended_behind: int = 0  # This many messages have ended although an earlier one has not.
+    trace: dict[str, str] | None = None  # A traced message is a span by itself, with these headers.
+    producer_id: int = UNKNOWN  # This process of the sender numbered the messages.
+    oldest: int = 0  # When the span was stored, the sender had no messages of the sequence below this number.
+    target: str = ""  # A work item has its capability or queue here, from ``encode_target``.
+    node: str = ""  # Work items and kept messages in the outbox, and unsent dead letters, name the agent's node.
+    origin: str = ""  # If another node has taken the work over, this names the original sender's node.
+    earlier_attempts: int = 0  # A span of a single message has had this many attempts at other agents.
+    is_poison_candidate: bool = False  # A node was lost while it had these messages.
+    may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
+    encoding: Encoding = Encoding.BYTES
+    expires_at: float | None = None  # ``expiry.py`` converts ``expires_ms`` to the lease clock (not stored).
+
+    @property
+    def sender_node(self) -> str:
+        """In the inbox: the sender's node as the handler and the policy see it."""
+        return self.origin or self.from_node
+
+    def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
+        """Return the messages ``first`` to ``last`` as a new span. ``payloads`` are the whole span's payloads."""
+        begin = first - self.first
+        end = 1 + last - self.first
+        return replace(
+            self,
+            first=first,
+            last=last,
+            senders=self.senders[begin:end],
+            message_id=self.ids()[begin],
+            payloads=payloads[begin:end],
+            payload_bytes=sum(map(len, payloads[begin:end])),
+            attempts={},
+            ended_behind=0,
+            earlier_attempts=self.attempts.get(first, self.earlier_attempts) if first == last else 0,
+        )
+
+    def ids(self) -> list[str]:
+        return list(self.ids_from(self.first))
+
+    def ids_from(self, number: int) -> Iterator[str]:
+        """Lazily generate the ids of the messages from this number on."""
+        return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
+
+    def has_ids(self, ids: list[str]) -> bool:
+        """Whether the span's consecutive ids equal the given ids."""
+        try:
+            return self.ids() == ids
+        except ValueError:
+            return False
+
+    def row_of(self, number: int) -> int:
+        """The row that this message would have as a span by itself."""
+        return self.row - self.last + number
+
+    def end(self, first: int, last: int) -> bool:
+        """Mark these messages as ended. Returns whether all have ended."""
+        if first > self.first:
+            self.ended_behind += 1 + last - first
+        else:
+            self.drop_before(last + 1)
+        return self.first + self.ended_behind > self.last
+
+    def drop_before(self, number: int) -> None:
+        """Remove the messages before this one, which have ended."""
+        gone = number - self.first
+        if gone > 0:
+            if number <= self.last:
+                self.message_id = next(self.ids_from(number))
+            self.first = number
+            del self.senders[:gone]
+            if self.payloads is not None:
+                del self.payloads[:gone]
+
+
+def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str]:
+    """The ids of a span's ``count`` messages, without the first ``skipped``."""
+    if count == 1:
+        return iter((first_id,))
+    prefix, _, text = first_id.rpartition(":")
+    first = int(text, 16)
+    # ``map`` with a %-template makes the ids without a Python call for each message.
+    template = prefix.replace("%", "%%") + ":%x"
+    return map(template.__mod__, range(first + skipped, first + count))
+
+
+class _Extension(NamedTuple):
+    producer_id: int = UNKNOWN
+    target: str = ""
+    node: str = ""
+    origin: str = ""
+    earlier_attempts: int = 0
+    is_poison_candidate: bool = False
+    encoding: Encoding = Encoding.BYTES
+
+
+_FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
+# A head has the field ``follows`` in these bytes.
+FOLLOWS_BYTES: Final = slice(24, 32)
+_COUNT: Final = struct.Struct("<I")
+SEVERAL = 0x80
+MIXED = 0x40
+TRACED = 0x20
+EXTENDED = 0x10
+_MARKS: Final = "\0"
+REASSIGNABLE: Final = "\1"
+_payloads_decoder: Final = msgpack.Decoder(list[bytes])
+_trace_decoder: Final = msgpack.Decoder(dict[str, str])
+_extension_decoder: Final = msgpack.Decoder(_Extension)
+_NO_EXTENSION: Final = _Extension()
+
+
+def number_of(row: int) -> int:
+    return row & MAX_NUMBER
+
+
+def size_in_row(span: StoredSpan) -> int:
+    """The ``payload_bytes`` that a span has when it is read from its row."""
+    return len(msgpack.encode(span.payloads)) if span.payloads and len(span.payloads) > 1 else span.payload_bytes
+
+
+def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
+    """One message of a span as a span by itself. The span must have its payloads."""
+    at = number - span.first
+    payload = (span.payloads or [])[at]
+    return replace(
+        span,
+        first=number,
+        last=number,
+        senders=[span.senders[at]],
+        message_id=message_id or span.ids()[at],
+        payloads=[payload],
+        payload_bytes=len(payload),
+        attempts={},
+    )
+
+
+def pack_row(sequence: int, span: StoredSpan) -> Row:
+    """Build a row with its checksums, and set ``span.row`` to its number.
+
+    Raises ``struct.error`` if a number is out of range.
+    """
+    check(0 < span.first <= span.last <= MAX_NUMBER, "a sequence number is outside the range 1 to 2^43 - 1")
+    row = span.row = sequence << NUMBER_BITS | span.last
+    payloads = span.payloads or []
+    senders = span.senders
+    kind = span.message_type
+    payload = payloads[0]
+    several = b""
+    if len(payloads) > 1:
+        kind |= SEVERAL
+        payload = msgpack.encode(payloads)
+        several = _COUNT.pack(len(payloads))
+        if senders.count(senders[0]) != len(senders):
+            kind |= MIXED
+            several += struct.pack(f"<{len(senders)}Q", *senders)
+    name = span.message_id.encode()
+    # Only the spans of the inbox have a ``from_node``.
+    text = span.from_node or span.target
+    inbox_target = span.target if span.from_node else ""
+    trace = b""
+    if span.group or span.is_reassignable:
+        flag = REASSIGNABLE if span.is_reassignable else ""
+        text = f"{text}{_MARKS}{flag}{span.group}"
+    if span.trace is not None:
+        kind |= TRACED
+        trace = msgpack.encode(span.trace)
+        trace += _COUNT.pack(len(trace))
+    fields = (
+        span.producer_id,
+        inbox_target,
+        span.node,
+        span.origin,
+        span.earlier_attempts,
+        span.is_poison_candidate,
+        span.encoding,
+    )
+    extension = b""
+    if fields != _NO_EXTENSION:
+        kind |= EXTENDED
+        # The last field, the encoding, is omitted if it is BYTES.
+        extension = msgpack.encode(fields if span.encoding else fields[:-1])
+        extension += _COUNT.pack(len(extension))
+    body = _FIELDS.pack(
+        row,
+        span.to_agent,
+        senders[0],
+        span.follows,
+        span.expires_ms,
+        span.timestamp_ms,
+        span.priority,
+        kind,
+        crc32(payload),
+        len(payload),
+        len(name),
+    )
+    body = b"".join((body, several, name, text.encode(), trace, extension))
+    return row, body + crc32(body).to_bytes(CHECKSUM_BYTES, "little"), payload
+
+
+def unpack_head(row: int, head: object) -> StoredSpan | None:
+    """The span of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
+    if not isinstance(head, bytes) or len(head) < _FIELDS.size + CHECKSUM_BYTES:
+        return None
+    body = head[:-CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(head[-CHECKSUM_BYTES:], "little"):
+        return None
+    own, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, length = (
+        _FIELDS.unpack_from(body)
+    )
+    if own != row:
+        return None
+    at = _FIELDS.size
+    count = 1
+    if kind & SEVERAL:
+        (count,) = _COUNT.unpack_from(body, at)
+        at += _COUNT.size
+    senders = [from_agent] * count
+    if kind & MIXED:
+        senders = list(struct.unpack_from(f"<{count}Q", body, at))
+        at += 8 * count
+    trace = None
+    extension = _NO_EXTENSION
+    if kind & EXTENDED:
+        body, tail = _split_tail(body)
+        extension = _extension_decoder.decode(tail)
+    if kind & TRACED:
+        body, tail = _split_tail(body)
+        trace = _trace_decoder.decode(tail)
+    producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
+    last = number_of(row)
+    from_node, _, marks = body[at + length :].decode().partition(_MARKS)
+    return StoredSpan(
+        to_agent,
+        priority,
+        last - count + 1,
+        last,
+        senders,
+        kind & ~(SEVERAL | MIXED | TRACED | EXTENDED),
+        body[at : at + length].decode(),
+        sent_ms,
+        expires_ms,
+        None,
+        size,
+        from_node,
+        follows=follows,
+        row=row,
+        group=marks.removeprefix(REASSIGNABLE),
+        is_reassignable=marks.startswith(REASSIGNABLE),
+        payload_checksum=checksum,
+        trace=trace,
+        producer_id=producer_id,
+        target=target,
+        node=node,
+        origin=origin,
+        earlier_attempts=earlier_attempts,
+        is_poison_candidate=is_poison_candidate,
+        encoding=encoding,
+    )
+
+
+def _split_tail(body: bytes) -> tuple[bytes, bytes]:
+    """Split off the last part of a head, which is followed by its length."""
+    end = len(body) - _COUNT.size
+    (length,) = _COUNT.unpack_from(body, end)
+    begin = end - length
+    return body[:begin], body[begin:end]
+
+
+def unpack_row(row: int, head: object, payload: object) -> StoredSpan | None:
+    """Like ``unpack_head``, but with the payloads, which are checked too."""
+    span = unpack_head(row, head)
+    if span is None or not isinstance(payload, bytes):
+        return None
+    if len(payload) != span.payload_bytes or crc32(payload) != span.payload_checksum:
+        return None
+    span.payloads = [payload] if span.first == span.last else _payloads_decoder.decode(payload)
+    return span

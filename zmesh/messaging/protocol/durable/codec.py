@@ -1,0 +1,346 @@
+"""The payloads of DURABLE_BATCH and DURABLE_ACK records (docs/spec/07-durable.md).
+
+Durable messages form a *sequence* if they have the same sending journal, destination agent and priority. The sending
+process numbers the messages of each sequence. A *producer id* identifies that process.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.base.limits import (
+    MAX_NUMBER,
+    MAX_TOPIC_BYTES,
+    MESSAGE_ID_BYTES,
+)
+from zmesh.base.model import Encoding
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.protocol.frames import (
+    TraceHeaders,
+    WireAgentId,
+    WireMessageType,
+    WireNodeName,
+    WireNumber,
+    WirePriority,
+    WireTimestamp,
+    WireTtl,
+    encode,
+)
+
+JOURNAL_ID_BYTES: Final = 16
+# A batch holds at most this many messages. Each list in an acknowledgement holds at most this many entries.
+MAX_DURABLE_BATCH: Final = 4096
+MAX_ERROR_CHARS: Final = 4096
+_JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
+_SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+
+
+class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One durable message. ``ttl_ms`` is its remaining lifetime when the batch is made, 0 for no limit."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    number: _SequenceNumber
+    # This is the number of the closest earlier message that the sender still stores, or 0. If the receiver lacks that
+    # message, it reports a gap.
+    after: WireNumber
+    from_agent: WireAgentId
+    message_type: WireMessageType
+    # The timestamp is in milliseconds since the epoch, on the sender's clock.
+    timestamp: WireTimestamp
+    ttl_ms: WireTtl
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+    payload: bytes
+    # This is the group to which the message was published, if any. Older nodes ignore this field and the next.
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
+    # If true, the sender keeps the message until it is handled, and may reassign it to another agent.
+    is_reassignable: bool = False
+
+
+class TracedDurableRecord(DurableRecord, frozen=True):
+    """A durable message with trace headers, which older nodes ignore."""
+
+    trace: TraceHeaders | None = None
+
+
+MAX_TARGET_CHARS: Final = 4096
+
+
+class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Options for the messages of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
+
+    at: WireNumber
+    # This identifies the process that numbered the messages. It is 0 if the process is unknown.
+    producer_id: WireNumber
+    # The sender no longer stores any message below this sequence number.
+    oldest: WireNumber
+    # This is the capability or queue group that the messages were sent to. It is set only if the messages are allowed
+    # to move to another agent.
+    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
+    # Each message has already had this many delivery attempts at other agents.
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
+    # If true, a node was lost while it had these messages. One of the messages may have crashed that node.
+    is_poison_candidate: bool = False
+    # If the sender has taken these messages over from another node, this is that node's name.
+    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
+    encoding: Encoding = Encoding.BYTES
+
+
+class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Consecutive durable messages that differ only in their senders and payloads.
+
+    The fields describe the first message, as in ``DurableRecord``. Each following message has the next number and the
+    next id. Spans are sent only to nodes that announce ``supports_durable_spans``.
+    """
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    first: _SequenceNumber
+    after: WireNumber
+    senders: list[WireAgentId]
+    message_type: WireMessageType
+    timestamp: WireTimestamp
+    ttl_ms: WireTtl
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+    payloads: Annotated[list[bytes], Meta(min_length=1)]
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
+    is_reassignable: bool = False
+    trace: TraceHeaders | None = None
+
+
+class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An ordered batch of durable messages from one sender's journal. It uses either ``messages`` or ``spans``."""
+
+    journal_id: _JournalId
+    messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
+    # This identifies the sender's process. Older nodes omit and ignore this field and ``options``.
+    producer_id: WireNumber = 0
+    options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
+    spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # If true, the receiver may delay reporting that it has handled these messages. The sender sets this flag when it
+    # expects that no caller is waiting for the report.
+    may_defer_outcomes: bool = False
+
+
+class ForwardedBatch(DurableBatch, frozen=True):
+    """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
+
+    # The tickets of a request: usually those of spans to delete (see ``ServerRequest``). The list is empty if the batch
+    # has spans to store. A batch that arrives with None is an ordinary ``DurableBatch``.
+    recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
+
+
+class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
+    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+
+
+class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A position in the sequence of durable messages to one agent at one priority. ``last`` is a message number."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    last: WireNumber
+
+
+class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The outcome of ``count`` messages, starting at ``number``: "handled", "handler_error" or "expired"."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    number: _SequenceNumber
+    outcome: Annotated[str, Meta(max_length=40)]
+    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
+    # This identifies the process that numbered the messages.
+    producer_id: WireNumber = 0
+    # A count above 1 is sent only to nodes with ``supports_durable_spans``.
+    count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1
+
+
+class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The durable messages numbered ``first`` to ``last``. ``producer_id`` is the process that numbered them."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    producer_id: WireNumber
+    first: WireNumber
+    last: WireNumber
+    # This counts the delivery attempts of each message. It is set only in ``DurableBatchAck.attempts``.
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
+
+
+class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Tells a receiver which durable messages it must still handle.
+
+    ``left`` lists those messages as inclusive ranges of numbers. The sender has reassigned all other messages up to
+    number ``last`` to other agents.
+    """
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    last: WireNumber
+    left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
+    # Each pair is (producer id, last message number that the sender knows of). If the sender's disk was rolled back,
+    # the receiver can have later messages. Those were never reassigned, so the receiver must keep them, even though
+    # ``left`` omits them.
+    known: Annotated[list[tuple[WireNumber, WireNumber]], Meta(max_length=MAX_DURABLE_BATCH)] = []
+
+
+class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Acknowledges durable messages from one sender's journal.
+
+    ``acked`` reports the stored messages, ``gaps`` the missing messages, and ``handled`` the handlers' outcomes. The
+    sender and the receiver also exchange this structure to agree on reassigning messages to other agents.
+    """
+
+    journal_id: _JournalId
+    acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # Each entry says that the receiver has finished with all messages up to the entry's ``last``.
+    # Older nodes ignore this field and those after it.
+    ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # This requests a status update from the other side. The sender of the messages answers with ``assignments``. The
+    # receiver of the messages answers with ``ended``.
+    asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The sender states which messages the receiver must still handle.
+    assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver acknowledges messages that the sender has sent again after a restart. ``last`` is the number of the
+    # last such duplicate. The receiver may have later messages too.
+    duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver has different messages under these numbers, so the sender must renumber its messages.
+    conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver reports its delivery attempts, so that the count survives if a message moves to another agent.
+    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The sender asks to take messages back, so that another agent can handle them. The receiver answers with ``gone``,
+    # ``attempts`` and ``released``.
+    reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
+    gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver offers to give back the messages after ``last``, which it has not started to handle. The receiver
+    # then waits for the sender's answer in ``assignments``.
+    released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+
+
+class LetterKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Identifies a dead letter by its message's place in the sender's journal."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+    number: _SequenceNumber
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+
+
+class LetterState(enum.IntEnum):
+    """What an ephemeral receiver and its sender tell each other about a dead letter."""
+
+    FAILED = 0  # The receiver has the dead letter.
+    COPIED = 1  # The sender has committed a copy.
+    UNKNOWN = 2  # The sender cannot make a copy.
+    RESOLVED = 3  # Neither side needs the dead letter any more.
+
+
+class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state of one dead letter. Only FAILED has an ``error`` and ``attempts``."""
+
+    key: LetterKey
+    state: LetterState
+    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
+
+
+class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How far the ephemeral node ``node_id`` has come in one sequence of a sender's journal."""
+
+    journal_id: _JournalId
+    to_agent: WireAgentId
+    priority: WirePriority
+    node_id: WireNodeName
+    stored: WireNumber = 0  # The node has stored the messages up to this number.
+    ended: WireNumber = 0  # All messages up to this number have ended.
+    # These messages are dead letters. A journal has room for no more of them.
+    failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
+
+
+class BookmarkAction(enum.IntEnum):
+    """The purpose of a ``BookmarkMessage``."""
+
+    STORE = 0
+    FETCH = 1  # The only bookmark names the wanted sequence and node.
+    ANSWER = 2
+
+
+class BookmarkMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A request about bookmarks, or its answer."""
+
+    action: BookmarkAction
+    request_id: WireNumber
+    bookmarks: Annotated[list[Bookmark], Meta(max_length=MAX_DURABLE_BATCH)]
+
+
+class LetterAck(DurableBatchAck, frozen=True):
+    """An ack about the messages of an ephemeral receiver. Only nodes of revision 9 read these fields."""
+
+    letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    bookmarks: BookmarkMessage | None = None
+
+
+_batch_decoder = LateDecoder(_ReceivedDurableBatch)
+_ack_decoder = LateDecoder(DurableBatchAck)
+_letter_ack_decoder = LateDecoder(LetterAck)
+_PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])  # MessagePack's header of such an array
+
+
+def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
+    return encode(post)
+
+
+def decode_durable_batch(data: bytes) -> ForwardedBatch:
+    """Decode the payload of a DURABLE_BATCH record. Raises only ``ProtocolViolation``."""
+    try:
+        batch = _batch_decoder.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_post", str(error)) from None
+    if batch.recalled is not None:
+        if batch.messages or len(batch.options) != len(batch.spans):
+            raise ProtocolViolation("malformed_post", "a forwarded batch must have spans, each with its own options")
+    elif bool(batch.messages) == bool(batch.spans):
+        raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")
+    if sum(map(_checked_length, batch.spans)) > MAX_DURABLE_BATCH:
+        raise ProtocolViolation("malformed_post", f"a batch has more than {MAX_DURABLE_BATCH} messages")
+    return batch
+
+
+def _checked_length(span: DurableSpan) -> int:
+    count = len(span.payloads)
+    if len(span.senders) != count:
+        raise ProtocolViolation("malformed_post", f"a span has {count} payloads, but {len(span.senders)} senders")
+    if count > 1 and (span.first + count - 1 > MAX_NUMBER or not _is_countable(span.message_id, count)):
+        raise ProtocolViolation("malformed_post", "the numbers or ids of a span's messages cannot be counted upwards")
+    return count
+
+
+def _is_countable(message_id: str, count: int) -> bool:
+    """Return whether ``count`` consecutive ids can be generated by incrementing ``message_id``.
+
+    The id must end with a colon and a hexadecimal number. The last generated id must fit the length limit.
+    """
+    prefix, _, digits = message_id.rpartition(":")
+    try:
+        first = int(digits, 16)
+    except ValueError:
+        return False
+    return message_id == f"{prefix}:{first:x}" and len(f"{prefix}:{first + count - 1:x}") <= MESSAGE_ID_BYTES
+
+
+def decode_durable_ack(data: bytes) -> DurableBatchAck:
+    """Decode the payload of a DURABLE_ACK record. Raises only ``ProtocolViolation``."""
+    try:
+        return _ack_decoder.decode(data) if data[:1] == _PLAIN_ACK else _letter_ack_decoder.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_post", str(error)) from None

@@ -1,0 +1,559 @@
+"""``DurableSender`` decides when each message in a sender's journal is sent, and to which node.
+
+It works on *spans*: ranges of consecutive messages in a *sequence*, the stream to one agent at one priority. A span is
+*out* while it awaits an acknowledgement.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
+from heapq import heapify, heappop, heappush
+from itertools import chain
+from typing import Final
+
+from zmesh.errors import ProtocolViolation, check
+from zmesh.messaging.protocol.durable.effects import (
+    SPARE,
+    ForgetMessages,
+    OutboxKey,
+    RemovalCause,
+    SendDurableBatch,
+    SenderEffect,
+    SentSpan,
+)
+
+# For the size limits below, each message counts as its payload plus this overhead. This keeps a batch of tiny messages
+# to at most 1024 messages (``BATCH_BYTES / RECORD_BYTES``).
+RECORD_BYTES: Final = 64
+# Messages are stored together in one journal row, up to this total size. A larger message gets its own row.
+SPAN_BYTES: Final = 16 * 1024
+BATCH_BYTES: Final = 64 * 1024
+# At most this many bytes may be unacknowledged per node, unless a single message is larger.
+WINDOW_BYTES: Final = 1024 * 1024
+# When several agents have messages of equal priority, a batch takes this many bytes for each agent, round-robin.
+QUANTUM_BYTES: Final = BATCH_BYTES // 8
+# Every eighth batch takes lower-priority messages first, so that they are not starved.
+LOW_PRIORITY_EVERY: Final = 8
+
+
+class OutboxState(enum.Enum):
+    """Whether a range of messages is waiting to be sent, awaits an acknowledgement, or needs no further sending."""
+
+    WAITING = "waiting"
+    OUT = "out"
+    GONE = "gone"
+
+
+# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
+WAITING = OutboxState.WAITING
+OUT = OutboxState.OUT
+GONE = OutboxState.GONE
+
+
+class OutboxEntry:
+    """A range of messages in the sender's journal. ``cost`` is the payload size plus ``RECORD_BYTES`` per message."""
+
+    __slots__ = ("cost", "expires_at", "span", "state")
+
+    def __init__(self, span: SentSpan, cost: int, expires_at: float | None) -> None:
+        self.span = span
+        self.cost = cost
+        self.expires_at = expires_at
+        self.state = WAITING
+
+
+class OutboundSequence:
+    """The sender's queue for one agent and priority. Unsent messages are in ``waiting``, unacked ones in ``out``."""
+
+    __slots__ = (
+        "gone",
+        "is_paused",
+        "max_sent",
+        "newest",
+        "next_node",
+        "node",
+        "out",
+        "priority",
+        "to_agent",
+        "waiting",
+    )
+
+    def __init__(self, to_agent: int, priority: int) -> None:
+        self.to_agent = to_agent
+        self.priority = priority
+        self.waiting: deque[OutboxEntry] = deque()
+        self.out: deque[OutboxEntry] = deque()
+        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        self.gone = 0
+        # No message has a higher number yet.
+        self.newest = 0
+        # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
+        # because a rollback of its disk has made it use some numbers twice.
+        self.is_paused = False
+        # No higher number was ever sent, so a node may not acknowledge one.
+        self.max_sent = 0
+        # Messages were last sent to ``node``, and will next be sent to ``next_node``. The two differ after the
+        # receiving agent has moved to another node.
+        self.node: ReceivingNode | None = None
+        self.next_node: ReceivingNode | None = None
+
+    def has_waiting(self) -> bool:
+        """Drop expired spans from the front of ``waiting``, and return whether any span remains."""
+        waiting = self.waiting
+        while waiting and waiting[0].state is GONE:
+            waiting.popleft()
+            self.gone -= 1
+        return bool(waiting)
+
+    def drop(self, slack: int) -> None:
+        """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
+        self.gone += 1
+        if self.gone > slack and self.gone * 2 > len(self.waiting):
+            self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
+            self.gone = 0
+
+
+class ReceivingNode:
+    """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
+
+    __slots__ = ("_batches", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
+
+    def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
+        self._last_assigned = last_assigned
+        self.node_id = node_id
+        self.out: dict[OutboundSequence, None] = {}
+        self.out_bytes = 0
+        # Each priority has a round-robin queue of the sequences that have messages to send.
+        self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
+        self._batches = 0
+
+    def enqueue(self, sequence: OutboundSequence) -> None:
+        """Record that the sequence has messages for this node."""
+        queue = self._queues.get(sequence.priority)
+        if queue is None:
+            queue = self._queues[sequence.priority] = OrderedDict()
+        queue[sequence] = None
+
+    def batches(self) -> Iterator[SendDurableBatch]:
+        """Yield batches of waiting messages, until the limits on unacknowledged data are reached."""
+        while any(self._queues.values()):
+            spans: list[SentSpan] = []
+            afters: list[int] = []
+            self._fill(spans, afters)
+            if not spans:
+                return
+            self._batches += 1
+            yield SendDurableBatch(self.node_id, tuple(spans), tuple(afters))
+
+    def _order(self) -> list[int]:
+        """Return the priorities that have waiting messages, highest first.
+
+        For every eighth batch, a lower priority moves to the front, which prevents starvation.
+        """
+        order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
+        if len(order) > 1 and self._batches % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
+            turn = self._batches // LOW_PRIORITY_EVERY
+            lower = order.pop(1 + turn % (len(order) - 1))
+            order.insert(0, lower)
+        return order
+
+    def _fill(self, spans: list[SentSpan], afters: list[int]) -> None:
+        left = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
+        for priority in self._order():
+            queue = self._queues[priority]
+            while queue:
+                sequence = next(iter(queue))
+                if sequence.next_node is not self or not sequence.has_waiting():
+                    del queue[sequence]
+                    continue
+                cost = sequence.waiting[0].cost
+                if cost > left:
+                    # The span does not fit, so it normally waits for a later batch. A span larger than ``BATCH_BYTES``
+                    # would never fit, so it gets a batch of its own.
+                    if spans or (self.out_bytes and self.out_bytes + cost > WINDOW_BYTES):
+                        return
+                    left = cost
+                quantum = left if len(queue) == 1 else max(cost, min(left, QUANTUM_BYTES))
+                left -= self._take(sequence, quantum, spans, afters)
+                if sequence.waiting:
+                    queue.move_to_end(sequence)
+                else:
+                    del queue[sequence]
+                if left < RECORD_BYTES:
+                    return
+
+    def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
+        """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
+        waiting = sequence.waiting
+        out = sequence.out
+        used = 0
+        after = out[-1].span.last if out else self._last_assigned(sequence.to_agent, sequence.priority)
+        while waiting:
+            entry = waiting[0]
+            if entry.state is GONE:
+                waiting.popleft()
+                sequence.gone -= 1
+                continue
+            if used + entry.cost > budget:
+                break
+            used += entry.cost
+            entry.state = OUT
+            out.append(waiting.popleft())
+            spans.append(entry.span)
+            afters.append(after)
+            after = entry.span.last
+        sequence.node = self
+        sequence.max_sent = max(sequence.max_sent, after)
+        self.out[sequence] = None
+        self.out_bytes += used
+        return used
+
+
+class DurableSender:
+    """The state machine that sends durable messages. Its methods return effects, which must be carried out in order.
+
+    There is one queue for each receiving agent and priority. Messages are sent to the agent's node, and are deleted
+    when that node acknowledges that it has stored them. Links are reliable, so there is no retransmission timer.
+    Messages are sent again only after the link was lost, or when the node reports a gap.
+
+    Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
+    The receiver uses this number to detect missing messages. ``after`` is computed when the message is sent, because a
+    stored value would be wrong once the earlier message has expired.
+    """
+
+    def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
+        """Create a sender.
+
+        Some messages stay in the journal after their acknowledgement, in case another agent has to take them over.
+        ``last_assigned(agent, priority)`` returns the highest number among those messages, or 0. The sender passes this
+        number to the receiver, which uses it to detect lost messages.
+        """
+        self._last_assigned = last_assigned
+        # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
+        self.stray_answers = 0
+        self.sequences: dict[OutboxKey, OutboundSequence] = {}
+        self._of_agent: dict[int, list[OutboundSequence]] = {}
+        # This maps each agent to its node.
+        self._locations: dict[int, str] = {}
+        self._nodes: dict[str, ReceivingNode] = {}
+        # A heap of (expiry time, serial number, entry).
+        self.expiries: list[tuple[float, int, OutboxEntry]] = []
+        # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
+        self._serial = 0
+        # This counts the unfinished spans with an expiry time, to decide when to compact ``expiries``.
+        self._expiring = 0
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def restore(
+        self,
+        now: float,
+        spans: Iterable[tuple[SentSpan, int, float | None]],
+        newest: Mapping[OutboxKey, int],
+    ) -> tuple[SenderEffect, ...]:
+        """Load the stored messages at startup. ``newest`` has the highest message number per (agent, priority)."""
+        effects = self.append(now, spans)
+        for key, sequence in self.sequences.items():
+            sequence.newest = sequence.max_sent = max(sequence.newest, newest.get(key, 0))
+        return effects
+
+    def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
+        """Queue messages for sending, once they are committed to the journal.
+
+        Each item of ``spans`` is (span, payload size, expiry time). The spans must be in ascending order.
+        """
+        touched: dict[OutboundSequence, None] = {}
+        for span, size, expires_at in spans:
+            sequence = self._sequence(span.to_agent, span.priority)
+            if span.first <= sequence.newest:
+                check(False, f"{span} is out of order: its stream is already at sequence number {sequence.newest}")
+            sequence.newest = span.last
+            entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
+            sequence.waiting.append(entry)
+            if expires_at is not None:
+                self._watch(entry, expires_at)
+            touched[sequence] = None
+        return self.advance(now, touched)
+
+    def set_location(self, now: float, agent: int, node_id: str | None) -> tuple[SenderEffect, ...]:
+        """Record which node hosts an agent. None means that the node is unknown.
+
+        Messages in flight are not redirected: the sender waits until they are acknowledged or lost.
+        """
+        if self._locations.get(agent) == node_id:
+            return ()
+        if node_id is None:
+            self._locations.pop(agent, None)
+        else:
+            self._locations[agent] = node_id
+        return self.advance(now, self._of_agent.get(agent, ()))
+
+    @property
+    def agents(self) -> KeysView[int]:
+        """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
+        return self._of_agent.keys()
+
+    def forget_idle(self) -> None:
+        """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
+        for agent, sequences in list(self._of_agent.items()):
+            if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
+                del self._of_agent[agent]
+                self._locations.pop(agent, None)
+                for sequence in sequences:
+                    del self.sequences[agent, sequence.priority]
+        used = {node for sequence in self.sequences.values() for node in (sequence.node, sequence.next_node)}
+        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
+
+    def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
+        """Process a node's acknowledgement. Raises ``ProtocolViolation`` if it covers a message that was never sent.
+
+        Each position is (agent, priority, last). The node has committed the messages for that agent and priority up to
+        the number ``last``.
+        """
+        spans: list[SentSpan] = []
+        touched: list[OutboundSequence] = []
+        for to_agent, priority, last in positions:
+            sequence = self._answered(node_id, to_agent, priority, last)
+            if sequence is not None:
+                self._end_acknowledged(sequence, last, spans)
+                touched.append(sequence)
+        return (*_forget(spans, RemovalCause.ACKED), *self.advance(now, touched))
+
+    def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
+        """Resend the messages that follow number ``last``, because the node has reported them missing.
+
+        Raises ``ProtocolViolation`` if message ``last`` has not been sent yet.
+        """
+        sequence = self._answered(node_id, to_agent, priority, last)
+        if sequence is None:
+            return ()
+        spans: list[SentSpan] = []
+        self._end_acknowledged(sequence, last, spans)
+        expired = self._take_back(sequence, now)
+        return (
+            *_forget(spans, RemovalCause.ACKED),
+            *_forget(expired, RemovalCause.EXPIRED),
+            *self.advance(now, (sequence,)),
+        )
+
+    def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
+        """Resend the unacknowledged messages to a node whose session has ended. They may not have arrived."""
+        node = self._nodes.get(node_id)
+        if node is None:
+            return ()
+        sequences = list(node.out)
+        expired: list[SentSpan] = []
+        for sequence in sequences:
+            expired += self._take_back(sequence, now)
+        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
+
+    def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
+        """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
+        first_span, _, _ = spans[0]
+        sequence = self._sequence(first_span.to_agent, first_span.priority)
+        expired = self._take_back(sequence, now)
+        for span, size, expires_at in reversed(spans):
+            entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
+            sequence.waiting.appendleft(entry)
+            sequence.newest = max(sequence.newest, span.last)
+            sequence.max_sent = max(sequence.max_sent, span.last)
+            if expires_at is not None:
+                self._watch(entry, expires_at)
+        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+
+    def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
+        """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
+        sequence = self._sequence(to_agent, priority)
+        sequence.is_paused = is_paused
+        return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+
+    def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
+        """Yield the unacknowledged spans for an agent and priority, in order."""
+        if (sequence := self.sequences.get((to_agent, priority))) is not None:
+            yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
+
+    def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
+        """Return the highest message number that may have been sent to an agent at this priority.
+
+        Returns None if sending is paused, or if the latest messages did not go to ``node_id``.
+        """
+        sequence = self.sequences.get((to_agent, priority))
+        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
+            return None
+        return sequence.max_sent
+
+    def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
+        """Remove ``span`` from the send queue, without deleting its messages from the journal."""
+        sequence = self.sequences[span.to_agent, span.priority]
+        for queue in (sequence.out, sequence.waiting):
+            entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
+            if entry is None:
+                continue
+            queue.remove(entry)
+            self._end(entry)
+            if queue is sequence.out and sequence.node is not None:
+                sequence.node.out_bytes -= entry.cost
+                if not queue:
+                    sequence.node.out.pop(sequence, None)
+        return self.advance(now, (sequence,))
+
+    def handle_timeout(self, now: float) -> tuple[SenderEffect, ...]:
+        return self._expire(now)
+
+    def next_deadline(self) -> float | None:
+        if not self.expiries:
+            return None
+        expires_at, _, _ = self.expiries[0]
+        return expires_at
+
+    def is_out(self, to_agent: int, priority: int, number: int) -> bool:
+        sequence = self.sequences.get((to_agent, priority))
+        return (
+            sequence is not None
+            and bool(sequence.out)
+            and sequence.out[0].span.first <= number <= sequence.out[-1].span.last
+        )
+
+    def is_all_acked(self, agent: int) -> bool:
+        """Whether the agent's node has acknowledged all messages for the agent."""
+        return not any(sequence.out or sequence.has_waiting() for sequence in self._of_agent.get(agent, ()))
+
+    def is_unsent(self, span: SentSpan) -> bool:
+        """Whether the span was never sent, so that no node can have stored it."""
+        sequence = self.sequences.get((span.to_agent, span.priority))
+        return sequence is not None and span.first > sequence.max_sent
+
+    @property
+    def waiting(self) -> int:
+        """The number of spans that are waiting to be sent."""
+        return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
+
+    def out_bytes(self, node_id: str) -> int:
+        """Return the size of a node's unacknowledged messages, including ``RECORD_BYTES`` of overhead for each."""
+        node = self._nodes.get(node_id)
+        return node.out_bytes if node is not None else 0
+
+    # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def _sequence(self, to_agent: int, priority: int) -> OutboundSequence:
+        sequence = self.sequences.get((to_agent, priority))
+        if sequence is None:
+            sequence = self.sequences[to_agent, priority] = OutboundSequence(to_agent, priority)
+            self._of_agent.setdefault(to_agent, []).append(sequence)
+        return sequence
+
+    def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
+        """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
+        sequence = self.sequences.get((to_agent, priority))
+        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
+            self.stray_answers += 1
+            return None
+        if last > sequence.max_sent:
+            raise ProtocolViolation(
+                "impossible_kept",
+                f"the receiver acknowledged durable message {last}, but the last one sent is {sequence.max_sent}",
+            )
+        return sequence
+
+    def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
+        """Finish the spans that the node has acknowledged, and append them to ``spans``."""
+        out = sequence.out
+        node = sequence.node
+        while out and out[0].span.last <= last:
+            entry = out.popleft()
+            if node is not None:
+                node.out_bytes -= entry.cost
+            self._end(entry)
+            spans.append(entry.span)
+        if not out and node is not None:
+            node.out.pop(sequence, None)
+            # A late acknowledgement may also cover messages that were requeued when the session was lost.
+            waiting = sequence.waiting
+            while waiting and waiting[0].span.last <= last:
+                entry = waiting.popleft()
+                if entry.state is GONE:
+                    sequence.gone -= 1
+                    continue
+                self._end(entry)
+                spans.append(entry.span)
+
+    def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
+        """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
+        expired = []
+        node = sequence.node
+        while sequence.out:
+            entry = sequence.out.pop()
+            if node is not None:
+                node.out_bytes -= entry.cost
+            if entry.expires_at is not None and entry.expires_at <= now:
+                self._end(entry)
+                expired.append(entry.span)
+            else:
+                entry.state = WAITING
+                sequence.waiting.appendleft(entry)
+        if node is not None:
+            node.out.pop(sequence, None)
+        expired.reverse()
+        return expired
+
+    def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
+        """Drop expired messages, and then send as many waiting messages as possible.
+
+        Call this after changing any sequences, and pass the changed sequences.
+        """
+        effects = list(self._expire(now))
+        nodes: dict[ReceivingNode, None] = {}
+        for sequence in sequences:
+            if sequence.node is not None:
+                # Try sending to this node again: an acknowledgement may have made room for more messages.
+                nodes[sequence.node] = None
+            location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
+            if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
+                sequence.next_node = None
+                continue
+            node = self._nodes.get(location)
+            if node is None:
+                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
+            nodes[node] = None
+            sequence.next_node = node
+            if sequence.waiting:
+                node.enqueue(sequence)
+        for node in nodes:
+            effects += node.batches()
+        return tuple(effects)
+
+    # -- expiry --------------------------------------------------------------------------------------------------------
+
+    def _watch(self, entry: OutboxEntry, expires_at: float) -> None:
+        self._serial += 1
+        self._expiring += 1
+        heappush(self.expiries, (expires_at, self._serial, entry))
+        if len(self.expiries) > 2 * self._expiring + SPARE:
+            self.expiries = [(at, serial, each) for at, serial, each in self.expiries if each.state is not GONE]
+            heapify(self.expiries)
+
+    def _end(self, entry: OutboxEntry) -> None:
+        entry.state = GONE
+        if entry.expires_at is not None:
+            self._expiring -= 1
+
+    def _expire(self, now: float) -> tuple[SenderEffect, ...]:
+        """Drop expired messages that are waiting to be sent. Messages in flight stay, because they may have arrived."""
+        expiries = self.expiries
+        spans: list[SentSpan] = []
+        while expiries:
+            expires_at, _, entry = expiries[0]
+            if expires_at > now:
+                break
+            heappop(expiries)
+            if entry.state is WAITING:
+                self._end(entry)
+                self.sequences[entry.span.to_agent, entry.span.priority].drop(SPARE)
+                spans.append(entry.span)
+        return _forget(spans, RemovalCause.EXPIRED)
+
+
+def _forget(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:
+    return (ForgetMessages(tuple(spans), cause),) if spans else ()

@@ -1,0 +1,254 @@
+"""Chooses the neighbours with which a node exchanges broadcasts (docs/design/08-broadcast-trees.md).
+
+The membership protocol places all members on several hash rings. A node's neighbours are the members next to it on
+each ring, so the graph is connected, and the number of neighbours does not grow with the mesh.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from msgspec import Struct, field
+
+from zmesh.registry.protocol import view
+
+
+class Rings:
+    """The members on each ring of the membership, in an order that every node derives from their names."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        # Each ring is a sorted list of (position, name).
+        self._rings: list[list[tuple[int, str]]] = [[] for _ in range(view.RINGS)]
+        self._names: dict[str, None] = {}
+        # New members are sorted into the rings only at the next walk, which a mesh without broadcasts never makes.
+        self._unplaced: dict[str, None] = {}
+        for name in names:
+            self.add(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def add(self, name: str) -> None:
+        if name not in self._names:
+            self._names[name] = self._unplaced[name] = None
+
+    def discard(self, name: str) -> None:
+        if name in self._unplaced:
+            del self._names[name], self._unplaced[name]
+        elif name in self._names:
+            del self._names[name]
+            for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
+                del ring[bisect_left(ring, (position, name))]
+
+    def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
+        """The other members in both directions from a name's position on each ring, at most ``steps`` each."""
+        if self._unplaced:
+            for number, ring in enumerate(self._rings):
+                ring.extend((view.ring_positions(other)[number], other) for other in self._unplaced)
+                ring.sort()
+        self._unplaced.clear()
+        for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
+            at = bisect_left(ring, (position, name))
+            is_present = at < len(ring) and ring[at] == (position, name)
+            own_entries = 1 if is_present else 0
+            others = len(ring) - own_entries
+            for start, direction in ((at + own_entries, 1), (at - 1, -1)):
+                entries = (ring[(start + direction * step) % len(ring)] for step in range(min(steps, others)))
+                yield (member for _, member in entries)
+
+
+# A greeted member has at least this long to answer. Then the next member on the ring is tried as well.
+TRY_S: Final = 0.5
+# The wait never exceeds this, however slowly other members have answered.
+LONGEST_TRY_S: Final = 10.0
+# The wait is this multiple of the time that the last answer took.
+TRY_ANSWERS: Final = 3.0
+# Each quick answer shortens the wait to this fraction.
+TRY_DECAY: Final = 0.75
+# A member that did not answer is greeted again after this time, plus whatever its wait exceeded ``TRY_S``.
+RETRY_S: Final = 5.0
+# A walk along a ring ends after this many members. With nine of ten members dead, one node in a million then finds no
+# neighbour.
+MAX_STEPS: Final = 128
+
+
+class _Candidate(Struct):
+    """A member that this node has greeted, or that has greeted this node."""
+
+    greeted_at: float
+    try_s: float = 0.0  # The member has this long to answer.
+    is_neighbour: bool = True
+    has_answered: bool = False
+    we_want: bool = False  # This node has greeted the member, and has not sent a Leave since.
+    wants_us: bool = False  # The member has greeted this node, and has not sent a Leave since.
+
+    @property
+    def retry_at(self) -> float:
+        return self.greeted_at + self.try_s + RETRY_S - TRY_S
+
+
+class NeighbourChanges(Struct, frozen=True):
+    """Changes to make, in order: send ``leave`` a Leave, remove the neighbours in ``drop``, add and greet ``greet``."""
+
+    leave: list[str] = field(default_factory=list)
+    drop: list[str] = field(default_factory=list)
+    greet: list[str] = field(default_factory=list)
+
+
+class Overlay:
+    """Chooses the neighbours of one node: in both directions of each ring, the nearest member that answers.
+
+    The membership needs seconds to remove a dead member, and longer if most members are dead. So a node that gets no
+    answer tries the next member on the ring: the living nodes find each other without any agreement. Two nodes are
+    neighbours as long as one of them wants the other.
+
+    Each try costs a connection. Where answers are slow because machines are busy, more tries would slow them further.
+    So the wait, ``try_s``, follows the time that other members have needed.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        rings: Rings,
+        is_eligible: Callable[[str], bool] = lambda name: True,
+        *,
+        first_try_s: float = TRY_S,
+        min_try_s: float = TRY_S,
+        longest_try_s: float = LONGEST_TRY_S,
+    ) -> None:
+        """Create the overlay of one node.
+
+        ``is_eligible`` tells whether a member can be a neighbour at all. ``first_try_s`` is the wait until the first
+        member has answered.
+        """
+        self.try_s = first_try_s
+        self._min_try_s = min_try_s
+        self._longest_try_s = max(longest_try_s, first_try_s)
+        self.node_id = node_id
+        self._rings = rings
+        self._is_eligible = is_eligible
+        self._candidates: dict[str, _Candidate] = {}
+        self._due: float | None = None
+
+    # -- events from other nodes ---------------------------------------------------------------------------------------
+
+    def heard(self, now: float, name: str) -> bool:
+        """Record a message from a member. Returns whether it had been given up, and must be added and greeted again."""
+        candidate = self._candidates.get(name)
+        if candidate is None or candidate.has_answered:
+            return False
+        self._answered(now, candidate)
+        if candidate.is_neighbour:
+            return False
+        candidate.is_neighbour = candidate.we_want = True
+        return True
+
+    def greeted(self, now: float, name: str) -> bool:
+        """Process a HELLO. Returns whether its sender must be added as a neighbour."""
+        candidate = self._candidates.get(name)
+        if candidate is None:
+            candidate = self._candidates[name] = _Candidate(now, is_neighbour=False)
+        was_neighbour = candidate.is_neighbour
+        candidate.is_neighbour = True
+        candidate.wants_us = True
+        self._answered(now, candidate)
+        return not was_neighbour
+
+    def _answered(self, now: float, candidate: _Candidate) -> None:
+        if candidate.try_s and not candidate.has_answered:
+            needed_s = min(TRY_ANSWERS * (now - candidate.greeted_at), self._longest_try_s)
+            self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
+            # The members that were greeted at the same time are probably just as slow.
+            for other in self._candidates.values():
+                if other.is_neighbour and not other.has_answered:
+                    other.try_s = max(other.try_s, needed_s)
+        candidate.has_answered = True
+        self._due = now
+
+    def left(self, now: float, name: str) -> bool:
+        """Process a Leave. Returns whether its sender is no longer a neighbour."""
+        candidate = self._candidates.get(name)
+        if candidate is None or not candidate.is_neighbour:
+            return False
+        candidate.wants_us = False
+        if candidate.we_want:
+            return False
+        del self._candidates[name]
+        self._due = now
+        return True
+
+    def down(self, now: float, name: str) -> bool:
+        """Record a lost connection. Returns whether the member was a neighbour. It is tried again later."""
+        candidate = self._candidates.get(name)
+        if candidate is None or not candidate.is_neighbour:
+            return False
+        self._candidates[name] = _Candidate(now, is_neighbour=False)
+        self._due = now
+        return True
+
+    def changed(self, now: float) -> None:
+        self._due = now
+
+    # -- choosing neighbours -------------------------------------------------------------------------------------------
+
+    def reconcile(self, now: float) -> NeighbourChanges:
+        """Walk the rings, and return the necessary changes."""
+        changes = NeighbourChanges()
+        self._due = None
+        wanted: dict[str, None] = {}
+        for walk in self._rings.walks(self.node_id, MAX_STEPS):
+            self._walk(now, walk, wanted, changes)
+        for name, candidate in list(self._candidates.items()):
+            self._reconcile_candidate(now, name, candidate, name in wanted, changes)
+        return changes
+
+    def next_deadline(self) -> float | None:
+        return self._due
+
+    def _walk(self, now: float, walk: Iterable[str], wanted: dict[str, None], changes: NeighbourChanges) -> None:
+        """Walk up to the first member that answers, trying one member at a time."""
+        is_trying = False
+        for name in walk:
+            candidate = self._candidates.get(name)
+            if candidate is not None and candidate.has_answered:
+                wanted[name] = None
+                return
+            if candidate is not None and now < candidate.greeted_at + candidate.try_s:
+                wanted[name] = None
+                is_trying = True
+                self.wait_until(candidate.greeted_at + candidate.try_s)
+            elif candidate is not None and now < candidate.retry_at:
+                self.wait_until(candidate.retry_at)
+            elif not is_trying and self._is_eligible(name):
+                self._candidates[name] = _Candidate(now, self.try_s, we_want=True)
+                changes.greet.append(name)
+                wanted[name] = None
+                is_trying = True
+                self.wait_until(now + self.try_s)
+
+    def _reconcile_candidate(
+        self, now: float, name: str, candidate: _Candidate, is_wanted: bool, changes: NeighbourChanges
+    ) -> None:
+        if name not in self._rings:
+            del self._candidates[name]
+            if candidate.is_neighbour:
+                changes.drop.append(name)
+        elif candidate.is_neighbour and not candidate.has_answered and now >= candidate.greeted_at + candidate.try_s:
+            candidate.is_neighbour = candidate.we_want = False
+            # The member may have received the HELLO although it did not answer.
+            changes.leave.append(name)
+            changes.drop.append(name)
+        elif candidate.has_answered and candidate.we_want and not is_wanted:
+            candidate.we_want = False
+            changes.leave.append(name)
+            if not candidate.wants_us:
+                del self._candidates[name]
+                changes.drop.append(name)
+
+    def wait_until(self, until: float) -> None:
+        self._due = until if self._due is None else min(self._due, until)
