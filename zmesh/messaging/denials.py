@@ -45,7 +45,8 @@ class Denials:
         self._registry = registry
         self._joined = memberships
         self._pauses = PausedWatches(runtime.incidents)
-        self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}  # by agent id and topic, with the queue
+        # Maps the (agent id, topic) of each forbidden subscription to its queue, and the function that joins.
+        self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}
 
     async def join_when_allowed(self, agent_id: int, topic: str, queue: str | None, join: Join) -> None:
         """Call ``join`` now. If the policy forbids the subscription, return at once, and call it again later."""
@@ -106,9 +107,10 @@ def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:
     for _, node_id in registry.table.index.offering(name):
         if not runtime.access.may_offer(node_id, name):
             return runtime.access.explain(node_id, Act.OFFER, name)
+    actor_class, _, _ = name.rpartition(".")
     for record in registry.records_up():
         for agent in registry.agents_of(record.node_id).values():
             denied, _, reason = agent.metadata.get(DENIED_KEY, "").partition("\n")
-            if reason and denied in (name, name.rpartition(".")[0]):
+            if reason and denied in (name, actor_class):
                 return reason
     return ""

@@ -34,30 +34,40 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, SpanContext, SpanKind, Tracer
 
 API: Final = "opentelemetry.trace"
-MAX_REMEMBERED: Final = 10_000  # messages whose traces ``AgentNetwork.why`` can name
-MAX_DESCRIPTIONS: Final = 1024  # kinds of spans whose names and attributes a process remembers
-FIRST_RANDOM_ID: Final = 10**11  # such ids are left out of the names of spans, by which tools group and count them
-EVERYBODY: Final = "everybody"  # the destination of a broadcast
-TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's propagators make and read
-Destination = int | Capability | str | None  # an agent, a capability, a group, or all agents
+# ``AgentNetwork.why`` can name the traces of this many recent messages.
+MAX_REMEMBERED: Final = 10_000
+# A process caches the names and attributes of this many kinds of spans.
+MAX_DESCRIPTIONS: Final = 1024
+# Random agent ids are left out of the names of spans, because tools group spans by name.
+FIRST_RANDOM_ID: Final = 10**11
+# Spans name this as the destination of a broadcast.
+EVERYBODY: Final = "everybody"
+# OpenTelemetry's propagators write and read these headers, such as "traceparent".
+TraceHeaders = dict[str, str]
+# A destination is an agent, a capability, a group, or None for all agents.
+Destination = int | Capability | str | None
 NO_TRACE: Final[TraceHeaders] = {}
-OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}  # each message has its own, and none is sampled
+# Marks a batch in which each message has a trace of its own, and none is sampled.
+OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}
 # This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
 CLASSES_HEADER: Final = "zmesh-classes"
 NO_SCOPE: Final = nullcontext()
-SAMPLED: Final = 1  # among the flags of a trace
-W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))  # of OpenTelemetry's default propagators
+# The bit of a trace's flags that says that the trace is recorded.
+SAMPLED: Final = 1
+# OpenTelemetry's default propagators use these headers.
+W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
-_FOLLOWS_PARENTS: Final = re.compile(  # how the SDK describes such samplers
+# Matches the SDK's description of samplers that drop every span whose parent is not sampled.
+_FOLLOWS_PARENTS: Final = re.compile(
     r"AlwaysOffSampler|ParentBased\{.*,remoteParentNotSampled:AlwaysOffSampler,"
     r"localParentSampled:\w+,localParentNotSampled:AlwaysOffSampler\}"
 )
 _BUFFERS: Final = (bytes, bytearray, memoryview)
 
-# Set by ``_import_api``.
+# ``_import_api`` sets the following names.
 _current_context: Callable[[], Context]
 _unread_span: Callable[[TraceHeaders], Span]
-_SPAN_KEY: str  # under which a context has its span
+_SPAN_KEY: str  # A context stores its span under this key.
 _CLIENT: SpanKind
 _SERVER: SpanKind
 _PRODUCER: SpanKind
@@ -86,22 +96,22 @@ class UnsampledTrace(dict[str, str]):
 class TraceContext(Struct):
     """A context of OpenTelemetry, and what follows from it for all messages that are sent or handled in it."""
 
-    where: Context
+    otel_context: Context
     headers: TraceHeaders | None
-    is_dropped: bool  # no span in it would be recorded
+    is_dropped: bool  # No span in this context would be recorded.
 
 
 class TraceScope:
     """Makes a context the current one within ``with``. Ends ``span`` afterwards, with the error if there is one."""
 
-    __slots__ = ("_span", "_token", "_where")
+    __slots__ = ("_otel_context", "_span", "_token")
 
-    def __init__(self, where: Context, span: Span | None = None) -> None:
-        self._where = where
+    def __init__(self, otel_context: Context, span: Span | None = None) -> None:
+        self._otel_context = otel_context
         self._span = span
 
     def __enter__(self) -> None:
-        self._token = context.attach(self._where)
+        self._token = context.attach(self._otel_context)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         context.detach(self._token)
@@ -119,16 +129,17 @@ class Tracing:
 
     def __init__(self, node_id: str) -> None:
         self.is_on = False
-        self.has_spans = False  # the program has a tracer provider
-        # While ``is_on``: true if a message that is sent now may get a span, or may belong to a trace.
-        self.applies: Callable[[], object] = bool
+        self.has_spans = False  # The program has set a tracer provider.
+        # While ``is_on``, this returns a true value if a message sent now may get a span, or may belong to a trace.
+        self.applies: Callable[[], object] = lambda: False
         self._node_id = node_id
-        self._is_missing = False  # OpenTelemetry's API is not installed
+        self._is_missing = False  # OpenTelemetry's API is not installed.
         self._tracer: Tracer | None = None
-        self._follows_parents = False  # the sampler drops every span whose parent is not sampled
-        self._sending: TraceContext | None = None  # that of the last message sent
-        self._receiving: TraceContext | None = None  # and of the last one received
-        self._traces: OrderedDict[str, str] = OrderedDict()  # ids of traces, by message id
+        self._follows_parents = False  # The sampler drops every span whose parent is not sampled.
+        # These cache the contexts of the last message sent, and of the last one received.
+        self._sending: TraceContext | None = None
+        self._receiving: TraceContext | None = None
+        self._traces: OrderedDict[str, str] = OrderedDict()  # Maps a message's id to its trace's id.
 
     def detect_provider(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
@@ -143,7 +154,7 @@ class Tracing:
                 self.applies = lambda: True
 
     def follow(self, headers: TraceHeaders = NO_TRACE) -> None:
-        """Start to pass on traces, because a message has arrived that belongs to one, unless its headers say not."""
+        """Start to pass on traces, because a traced message has arrived. ``CLASSES_HEADER`` alone is no trace."""
         if not self.is_on and not self._is_missing and list(headers) != [CLASSES_HEADER]:
             try:
                 _import_api()
@@ -151,6 +162,7 @@ class Tracing:
                 self._is_missing = True
             else:
                 self.is_on = True
+                # The current context is empty, and therefore false, outside of any trace.
                 self.applies = _current_context
 
     # -- sending -------------------------------------------------------------------------------------------------------
@@ -162,14 +174,14 @@ class Tracing:
         """
         if not self.is_on:
             return None
-        where = _current_context()
+        otel_context = _current_context()
         if span is not None:
-            return _headers_of(span, where, UnsampledTrace)
-        if not where:
+            return _headers_of(span, otel_context, UnsampledTrace)
+        if not otel_context:
             return None
-        known = self._sending_in(where)
+        known = self._sending_in(otel_context)
         if known.headers is None:
-            known.headers = _headers_of(trace.get_current_span(where), where)
+            known.headers = _headers_of(trace.get_current_span(otel_context), otel_context)
         return known.headers
 
     def event_headers(self, classes: str) -> TraceHeaders | None:
@@ -179,10 +191,12 @@ class Tracing:
             return headers
         return headers | {CLASSES_HEADER: classes} if headers else classes_header(classes)
 
-    def _sending_in(self, where: Context) -> TraceContext:
+    def _sending_in(self, otel_context: Context) -> TraceContext:
         known = self._sending
-        if known is None or known.where is not where:
-            known = self._sending = TraceContext(where, None, self._is_dropped(trace.get_current_span(where)))
+        if known is None or known.otel_context is not otel_context:
+            known = self._sending = TraceContext(
+                otel_context, None, self._is_dropped(trace.get_current_span(otel_context))
+            )
         return known
 
     def _is_dropped(self, parent: Span) -> bool:
@@ -195,11 +209,12 @@ class Tracing:
         """The span of something that is sent now, if it needs one. The caller must end it."""
         if self._tracer is None:
             return None
-        where = _current_context()
-        if where and self._sending_in(where).is_dropped:
+        otel_context = _current_context()
+        if otel_context and self._sending_in(otel_context).is_dropped:
             return None
-        kind = _CLIENT if operation in ("request", "stream") else _PRODUCER  # these wait for an answer
-        return self._start(operation, "send", to, kind, payload, where, from_agent)
+        # By OpenTelemetry's conventions, a client waits for an answer, and a producer does not.
+        kind = _CLIENT if operation in ("request", "stream") else _PRODUCER
+        return self._start(operation, "send", to, kind, payload, otel_context, from_agent)
 
     async def send_in(self, span: Span | None, sending: Coroutine[Any, Any, ReceiptT]) -> ReceiptT:
         """Run a send in the span that ``begin`` has returned for its message, and end the span."""
@@ -249,7 +264,7 @@ class Tracing:
         if headers is OWN_TRACES:
             return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
         known = self._received_with(headers)
-        return TraceScope(known.where) if known.is_dropped or self._tracer is None else None
+        return TraceScope(known.otel_context) if known.is_dropped or self._tracer is None else None
 
     def enter(self, message: AgentMessage) -> None:
         """Within the scope of ``OWN_TRACES``: change to the trace of this message."""
@@ -262,7 +277,9 @@ class Tracing:
             return NO_SCOPE
         known = self._received_with(headers)
         span = self._received("process", message, known, is_request=is_request)
-        return TraceScope(known.where) if span is None else TraceScope(_with_span(span, known.where), span)
+        return (
+            TraceScope(known.otel_context) if span is None else TraceScope(_with_span(span, known.otel_context), span)
+        )
 
     def read(self, message: AgentMessage | None) -> None:
         """Put the current task into the trace of the message that it has read, until it reads another one.
@@ -282,18 +299,21 @@ class Tracing:
         span = self._received("receive", message, known, is_request=False)
         if span is not None:
             span.end()
-        context.attach(known.where if span is None else _with_span(span, known.where))
+            context.attach(_with_span(span, known.otel_context))
+        else:
+            context.attach(known.otel_context)
 
     def _received_with(self, headers: TraceHeaders) -> TraceContext:
         known = self._receiving
         if known is None or known.headers != headers:
             if (found := _lone_parent(headers)) is None:
-                where = _context_of(headers)
-                is_dropped = self._is_dropped(trace.get_current_span(where))
+                otel_context = _context_of(headers)
+                is_dropped = self._is_dropped(trace.get_current_span(otel_context))
             else:
-                where = context.Context({_SPAN_KEY: _unread_span(headers)})
-                is_dropped = self._follows_parents and not int(found[3], 16) & SAMPLED
-            known = self._receiving = TraceContext(where, headers, is_dropped)
+                otel_context = context.Context({_SPAN_KEY: _unread_span(headers)})
+                _, _, flags = found.groups()
+                is_dropped = self._follows_parents and not int(flags, 16) & SAMPLED
+            known = self._receiving = TraceContext(otel_context, headers, is_dropped)
         return known
 
     def failed(self, error: BaseException) -> None:
@@ -326,11 +346,14 @@ class Tracing:
 
     @contextmanager
     def _traced_work(self, name: str, headers: Mapping[str, str] | None, attributes: dict[str, str]) -> Iterator[None]:
-        where = _current_context() if headers is None else _context_of(headers)
+        otel_context = _current_context() if headers is None else _context_of(headers)
         span = None
         if self._tracer is not None:
-            span = self._tracer.start_span(name, where, attributes={f"zmesh.{k}": v for k, v in attributes.items()})
-        with TraceScope(where if span is None else _with_span(span, where), span):
+            span = self._tracer.start_span(
+                name, otel_context, attributes={f"zmesh.{k}": v for k, v in attributes.items()}
+            )
+            otel_context = _with_span(span, otel_context)
+        with TraceScope(otel_context, span):
             yield
 
     # -- which trace a message belongs to ------------------------------------------------------------------------------
@@ -353,7 +376,7 @@ class Tracing:
             return None
         to = message.group if message.group is not None else message.to_agent
         kind = _SERVER if is_request else _CONSUMER
-        span = self._start(operation, operation, to, kind, message.payload, known.where, message.from_agent)
+        span = self._start(operation, operation, to, kind, message.payload, known.otel_context, message.from_agent)
         if span is not None and span.is_recording():
             span.set_attribute("zmesh.from_node", message.sender_node or self._node_id)
             self._sent(span, message.message_id)
@@ -366,18 +389,19 @@ class Tracing:
         to: Destination,
         kind: SpanKind,
         payload: object,
-        where: Context,
+        otel_context: Context,
         from_agent: int,
     ) -> Span | None:
         if self._tracer is None:
             return None
         if isinstance(to, Capability):
             to = to.name
-        is_valid = type(from_agent) is int and (type(to) in (int, str) or to is None)  # else it may have no hash
+        # The user's arguments are not validated yet. Invalid ones may be unhashable, so they bypass the cache.
+        is_valid = type(from_agent) is int and (type(to) in (int, str) or to is None)
         describe = _description if is_valid else _description.__wrapped__
         name, attributes = describe(self._node_id, operation, operation_type, to, from_agent)
         size = len(payload) if isinstance(payload, _BUFFERS) else 0
-        return self._tracer.start_span(name, where, kind, {**attributes, "messaging.message.body.size": size})
+        return self._tracer.start_span(name, otel_context, kind, {**attributes, "messaging.message.body.size": size})
 
 
 @lru_cache(MAX_DESCRIPTIONS)
@@ -387,7 +411,8 @@ def _description(
     """The name of a span and its attributes, by OpenTelemetry's conventions for messaging."""
     destination = EVERYBODY if to is None else str(to)
     is_random = isinstance(to, int) and to >= FIRST_RANDOM_ID
-    return operation if is_random else f"{operation} {destination}", {
+    name = operation if is_random else f"{operation} {destination}"
+    return name, {
         "messaging.system": "zmesh",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation_type,
@@ -429,7 +454,8 @@ def _import_api() -> None:
 @cache
 def _look_up() -> None:
     """Look up once what each message needs."""
-    global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER  # they are imports
+    # These globals take the place of imports.
+    global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
     token = context.attach(context.get_current())
     context.detach(token)
     variable = getattr(token, "var", None)
@@ -467,8 +493,8 @@ def _follows_parents(sampler: Any) -> bool:
     return is_of_sdk and _FOLLOWS_PARENTS.fullmatch(sampler.get_description()) is not None
 
 
-def _with_span(span: Span, where: Context) -> Context:
-    return context.Context({**where, _SPAN_KEY: span})
+def _with_span(span: Span, otel_context: Context) -> Context:
+    return context.Context({**otel_context, _SPAN_KEY: span})
 
 
 # The propagators take longer than all the rest of a message. So a ``traceparent`` that stands alone is written and read
@@ -480,17 +506,18 @@ def _is_w3c(propagator: TextMapPropagator) -> bool:
     return "traceparent" in propagator.fields and W3C_HEADERS.issuperset(propagator.fields)
 
 
-def _headers_of(span: Span, where: Context, if_unsampled: type[TraceHeaders] = dict) -> TraceHeaders | None:
+def _headers_of(span: Span, otel_context: Context, if_unsampled: type[TraceHeaders] = dict) -> TraceHeaders | None:
     found = span.get_span_context()
     if not found.is_valid:
         return None
-    has_only_span = len(where) == (1 if _SPAN_KEY in where else 0)  # no baggage or other values
+    # The shortcut applies only if the context has no baggage or other values.
+    has_only_span = len(otel_context) == (1 if _SPAN_KEY in otel_context else 0)
     if has_only_span and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
         flags = found.trace_flags
         parent = "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, flags)  # noqa: UP031  # twice as fast
         return {"traceparent": parent} if flags & SAMPLED else if_unsampled(traceparent=parent)
     headers: TraceHeaders = {}
-    propagate.inject(headers, _with_span(span, where))
+    propagate.inject(headers, _with_span(span, otel_context))
     return limited(headers) or None
 
 
@@ -501,8 +528,13 @@ def classes_header(classes: str) -> TraceHeaders | None:
 
 
 def _lone_parent(headers: Mapping[str, str]) -> re.Match[str] | None:
-    found = _TRACEPARENT.fullmatch(headers.get("traceparent", "")) if len(headers) == 1 else None
-    return found if found is not None and _is_w3c(propagate.get_global_textmap()) else None
+    """Parse the ``traceparent`` if it is the only header, and the default propagators are in use."""
+    if len(headers) != 1:
+        return None
+    found = _TRACEPARENT.fullmatch(headers.get("traceparent", ""))
+    if found is None or not _is_w3c(propagate.get_global_textmap()):
+        return None
+    return found
 
 
 def _context_of(headers: Mapping[str, str]) -> Context:
@@ -515,7 +547,8 @@ def _context_of(headers: Mapping[str, str]) -> Context:
 
 def _record_error(span: Span, error: BaseException) -> None:
     if isinstance(error, CancelledError):
-        span.add_event("cancelled")  # the request was given up, which is no error
+        # The caller has given up the request, which is no error.
+        span.add_event("cancelled")
     elif not isinstance(error, GeneratorExit | StopAsyncIteration) and span.is_recording():
         kind = type(error).__name__
         span.set_attribute("error.type", kind)

@@ -29,8 +29,10 @@ from zmesh.base.model import (
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, UsageError
 
-MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
-MAX_AHEAD: Final = 1_000_000  # items of a stream that may wait to be taken
+# The concurrency of a served function is limited, because a plain function needs a thread for each call.
+MAX_CONCURRENCY: Final = 10_000
+# At most this many items of a stream may wait to be read.
+MAX_AHEAD: Final = 1_000_000
 
 
 class EventId(Struct, frozen=True, array_like=True, gc=False):
@@ -68,14 +70,16 @@ class SendOptions(Struct, frozen=True, gc=False):
 
 def checked_capabilities(capabilities: object) -> tuple[str, ...]:
     """The names of an agent's capabilities, without duplicates. Raises ``ConfigurationError``."""
-    names = tuple(capabilities) if isinstance(capabilities, Iterable) and not isinstance(capabilities, str) else None
+    names = None
+    if isinstance(capabilities, Iterable) and not isinstance(capabilities, str):
+        names = tuple(capabilities)
     if names is None or not all(type(name) is str and name for name in names):
         raise ConfigurationError(f"capabilities must be a list of non-empty strings, not {capabilities!r:.200}")
     return tuple(dict.fromkeys(names))
 
 
 def check_mailbox(limit: object, overflow: object) -> None:
-    """Raises ``ConfigurationError``."""
+    """Check a mailbox's limit and overflow policy. Raises ``ConfigurationError``."""
     if type(limit) is not int or limit < 1:
         raise ConfigurationError(f"mailbox_limit={limit!r:.100} must be an integer of at least 1")
     if type(overflow) is not Overflow:
@@ -84,7 +88,8 @@ def check_mailbox(limit: object, overflow: object) -> None:
 
 def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
     """How many handlers of an agent may run at a time. Raises ``ConfigurationError``."""
-    if concurrency is None:  # an agent that drops messages does not want more of them in flight than in its mailbox
+    if concurrency is None:
+        # An agent that drops messages does not want more of them in flight than in its mailbox.
         return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual
     if type(concurrency) is not int or concurrency < 1:
         raise ConfigurationError(f"concurrency={concurrency!r:.100} must be an integer of at least 1")
@@ -96,7 +101,7 @@ def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: O
 
 
 def check_hedge(idempotent: object, hedge_after_s: object) -> None:
-    """Raises ``UsageError``."""
+    """Check that a hedged request is idempotent, and has a valid delay. Raises ``UsageError``."""
     if type(idempotent) is not bool:
         raise UsageError(f"idempotent={idempotent!r:.100} must be True or False")
     if hedge_after_s is None:
@@ -108,7 +113,7 @@ def check_hedge(idempotent: object, hedge_after_s: object) -> None:
 
 
 def check_agent_id(agent_id: object) -> None:
-    """Raises ``UnknownAgent``: 9.0 and True would be found among integers, and no receiver would take them."""
+    """Raise ``UnknownAgent`` for an invalid id. 9.0 and True are invalid, although they equal integers."""
     if not is_agent_id(agent_id):
         is_name = isinstance(agent_id, str) and not agent_id.isdecimal()
         advice = f": write zmesh.Capability({agent_id!r:.100})" if is_name else ""
@@ -119,7 +124,7 @@ def check_agent_id(agent_id: object) -> None:
 
 
 def check_destination(to: object) -> None:
-    """Raises ``UnknownAgent``, ``UsageError``."""
+    """Check an agent id or a ``Capability``. Raises ``UnknownAgent`` or ``UsageError``."""
     if isinstance(to, Capability):
         checked_capability(to.name)
         if to.node is not None:
@@ -129,32 +134,32 @@ def check_destination(to: object) -> None:
 
 
 def check_node_name(node: object) -> None:
-    """Raises ``UsageError``."""
+    """Raise ``UsageError`` unless ``node`` is a non-empty string."""
     if not isinstance(node, str) or not node:
         raise UsageError(f"node={node!r:.100} must be the name of a node or a machine, such as 'robot-1'")
 
 
 def check_encoding(encoding: object) -> None:
-    """Raises ``UsageError``."""
+    """Raise ``UsageError`` unless ``encoding`` is an ``Encoding``."""
     if type(encoding) is not Encoding:
         raise UsageError(f"encoding={encoding!r:.100} must be zmesh.Encoding.BYTES, JSON or PACKED")
 
 
 def check_seconds(**named: float | None) -> None:
-    """Raises ``UsageError`` for a value that is not a positive, finite number. None is allowed."""
+    """Raise ``UsageError`` for a value that is not a positive, finite number. None is allowed."""
     for name, value in named.items():
         if value is not None and (not is_number(value) or not 0 < value < inf):
             raise UsageError(f"{name}={value!r} must be a positive, finite number of seconds")
 
 
 def check_ahead(ahead: object) -> None:
-    """Raises ``UsageError``."""
+    """Check the prefetch limit of a stream. Raises ``UsageError``."""
     if type(ahead) is not int or not 0 < ahead <= MAX_AHEAD:
         raise UsageError(f"ahead={ahead!r} (the prefetch limit) must be a number of items from 1 to {MAX_AHEAD}")
 
 
 def check_progress(on_progress: object) -> None:
-    """Raises ``UsageError``."""
+    """Check a request's progress callback. Raises ``UsageError``."""
     if on_progress is not None and (not callable(on_progress) or iscoroutinefunction(on_progress)):
         raise UsageError(
             f"on_progress must be a plain (not async) function that takes one zmesh.Progress, not {on_progress!r:.100}"
@@ -263,11 +268,11 @@ def is_text(value: object, max_bytes: int) -> bool:
         return False
     try:
         return 0 < len(value.encode()) <= max_bytes
-    except UnicodeEncodeError:  # half of a surrogate pair
+    except UnicodeEncodeError:  # The string has half of a surrogate pair.
         return False
 
 
 def check_served_concurrency(concurrency: object) -> None:
-    """Raises ``UsageError``."""
+    """Check the concurrency limit of a served function. Raises ``UsageError``."""
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")

@@ -76,16 +76,38 @@ class WaitingEvent(Struct, array_like=True):
 
     @classmethod
     def of(cls, message: ReceivedMessage) -> WaitingEvent:
-        content = message.group or "", message.key, bytes(message.payload), message.encoding
-        sender = message.sender_node or "", message.from_agent, message.timestamp, message.trace_headers
-        return cls(*content, message.message_id, message.is_durable, *sender)
+        return cls(
+            topic=message.group or "",
+            key=message.key,
+            payload=bytes(message.payload),
+            encoding=message.encoding,
+            message_id=message.message_id,
+            is_durable=message.is_durable,
+            node_id=message.sender_node or "",
+            from_agent=message.from_agent,
+            timestamp=message.timestamp,
+            trace=message.trace_headers,
+        )
 
     def message(self) -> ReceivedMessage:
-        origin = _ReturnedOrigin(
-            self.node_id, "", self.topic, on_progress=(lambda _: None) if self.is_durable else None
+        origin = _ReturnedOrigin(self.node_id, "", self.topic)
+        if self.is_durable:
+            # A message counts as durable if its origin has this callback.
+            origin.on_progress = lambda _number: None
+        return ReceivedMessage(
+            from_agent=self.from_agent,
+            to_agent=None,
+            payload=self.payload,
+            message_type=MessageType.BROADCAST,
+            timestamp=self.timestamp,
+            ttl=0,
+            priority=MessagePriority.NORMAL,
+            message_id=self.message_id,
+            encoding=self.encoding,
+            _origin=origin,
+            _key=self.key,
+            _trace=self.trace or None,
         )
-        head = self.from_agent, None, self.payload, MessageType.BROADCAST, self.timestamp, 0, MessagePriority.NORMAL
-        return ReceivedMessage(*head, self.message_id, self.encoding, origin, _key=self.key, _trace=self.trace or None)
 
 
 class Remainder(Struct):
@@ -113,8 +135,10 @@ class Handover:
     def __init__(self, subscription: SubscribeOptions) -> None:
         self.subscription = subscription
         self.has_predecessor = False
-        self.former_pattern: str | None = None  # of the durable queue group that this subscriber's group replaces
+        # If this subscriber's durable queue group replaces another, that group had this pattern.
+        self.former_pattern: str | None = None
         self._is_subscribed = False
+        # The fingerprints of the events to skip, as a map from their content to their timestamps.
         self.repeats: dict[str, list[int]] = {}
         # From ``PAUSE`` on, this collects the fingerprints of the durable events that are still handled here.
         self.handled: list[Fingerprint] | None = None
@@ -155,13 +179,17 @@ class Handover:
         """Keep an event for the successor. Returns False for a durable one, which is handled where it is stored."""
         if self.kept is None or message.is_durable:
             return False
+        # With ``newest``, an event replaces the previous one of its key. Otherwise, each gets a key of its own.
         key = (message.group, message.sender_node, message.key) if self.subscription.newest else len(self.kept)
         self.kept.pop(key, None)
         self.kept[key] = WaitingEvent.of(message)
         return True
 
     async def perform(self, step: HandoverStep, remainder: Remainder, timeout_s: float) -> Remainder:
-        """``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes."""
+        """Carry out one step.
+
+        ``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes.
+        """
         if self._mailbox.closed:  # The user's code has closed the agent.
             return Remainder()
         if step is HandoverStep.RELEASE:

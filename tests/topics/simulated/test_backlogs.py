@@ -18,7 +18,8 @@ from zmesh.messaging.durable import tables
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs
 from zmesh.messaging.durable.groups.directory import PRESUMED_S
 from zmesh.messaging.durable.outbox.assignment import Assigner
-from zmesh.messaging.durable.storage import dead_letters, message_table, rows
+from zmesh.messaging.durable.storage import dead_letters, message_table
+from zmesh.messaging.durable.storage import rows as row_format
 from zmesh.messaging.durable.work_queue import WorkQueue
 
 BACKLOG = 4 * PAGE_ROWS
@@ -33,7 +34,7 @@ def rows(monkeypatch):
         function = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: counts.update([kind]) or function(*arguments))
 
-    for module in (dead_letters, message_table, rows):
+    for module in (dead_letters, message_table, row_format):
         count(module, "unpack_head", "read")
     for module in (dead_letters, message_table, tables):
         count(module, "pack_row", "written")
@@ -67,7 +68,7 @@ async def with_backlog(mesh, names="ab"):
 
 def spans_in_memory():
     gc.collect()
-    return sum(isinstance(each, rows.StoredSpan) for each in gc.get_objects())
+    return sum(isinstance(each, row_format.StoredSpan) for each in gc.get_objects())
 
 
 @directed

@@ -28,10 +28,12 @@ from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED, trace_of
 
 MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's limit, plus its payload.
-DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
+# The batches of earlier versions have no options.
+DEFAULT_OPTIONS: Final = DurableBatchOptions(at=0, producer_id=UNKNOWN, oldest=0)
 _PAYLOAD: Final = attrgetter("payload")
 
-MaySend = Callable[[str, int, int, str, bool], bool | None]  # the signature of ``AgentLocator.may_send``
+# ``AgentLocator.may_send`` has this signature.
+MaySend = Callable[[str, int, int, str, bool], bool | None]
 
 
 def size_of(batch: DurableBatch) -> int:
@@ -93,6 +95,7 @@ def spans_of(
 def stored_span(
     batch: DurableBatch, span: DurableSpan, options: DurableBatchOptions, node_id: str, wall_ms: int, *, is_own: bool
 ) -> StoredSpan:
+    """Convert a span from the wire, which ``node_id`` has sent, into the form that the journal stores."""
     origin = options.origin
     if origin and not is_own and PROOF_HEADER not in (span.trace or ()):
         origin = node_id  # A peer needs a proof to send on behalf of another node. The caller checks that proof.
@@ -156,6 +159,7 @@ def _join_records(
         number = message.number
         after = message.after
         payload = message.payload
+        # A record joins the current span if it is the next one, fits, and has the same header and verdict.
         if (
             span is not None
             and at not in changes

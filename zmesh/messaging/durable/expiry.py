@@ -60,7 +60,8 @@ class LetterExpiries:
     def __init__(self, runtime: NodeRuntime, table: InboxTable) -> None:
         self._runtime = runtime
         self._table = table
-        self._expires_at: dict[str, float] = {}  # by message id, on the lease clock
+        # Maps a message's id to its expiry on the lease clock.
+        self._expires_at: dict[str, float] = {}
 
     def __len__(self) -> int:
         return len(self._expires_at)
@@ -85,7 +86,7 @@ class StoredExpiries:
     def __init__(
         self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]], letters: LetterExpiries
     ) -> None:
-        """``spans`` has a live view of each table's spans."""
+        """Watch the spans of these tables. Each value of ``spans`` is a live view."""
         self._runtime = runtime
         self._spans = spans
         self._letters = letters

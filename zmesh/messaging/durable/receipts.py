@@ -25,10 +25,11 @@ HANDLED: Final = "handled"
 STORED: Final = "stored"
 DECLINED: Final = "declined"
 DELIVERED: Final = "delivered"
-RETURNED: Final = "returned"  # This outcome and the next two answer a recall.
+RETURNED: Final = "returned"  # This outcome and the next two answer a ``ServerRequest``.
 KEPT: Final = "kept"
 PAUSED: Final = "paused"
-SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
+# A receipt can wait for these stages.
+SENT, ACKED, ENDED = range(3)
 
 
 class SpanProgress:
@@ -51,12 +52,13 @@ class SpanProgress:
 
     def __init__(self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str) -> None:
         self.receipt_prefix = receipt_prefix
-        self.span = span  # the messages' current position in the outbox
-        self.numbers = range(span.first, span.last + 1)  # the original numbers, which the receipts use
-        self.is_acked = False  # whether the receiving node has stored the span
+        self.span = span  # The messages have these numbers in the outbox now.
+        self.numbers = range(span.first, span.last + 1)  # The receipts keep using the original numbers.
+        self.is_acked = False  # The receiving node has stored the span.
         self.on_outcome: OnSpanOutcome | None = None
         self._receipts = receipts
-        self._outcomes: dict[int, NetworkError | str] = {}  # "handled" or an error, by message number
+        # Maps the number of each message that has ended to ``HANDLED`` or an error.
+        self._outcomes: dict[int, NetworkError | str] = {}
         # For each stage, this maps the waiting futures to their message numbers.
         self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]
 
@@ -93,7 +95,7 @@ class SpanProgress:
     def handled(self, number: int) -> asyncio.Future[None]:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
         self._receipts.outcome_awaited()
-        return self._wait(ENDED, number, False)
+        return self._wait(ENDED, number, is_over=False)
 
     def cause_of(self, number: int) -> str:
         """The cause if the message will not be handled, else ""."""
@@ -152,7 +154,8 @@ class SpanProgress:
                         _settle(future, self._outcomes[number])
 
 
-OnSpanOutcome = Callable[[SpanProgress, int, int, str, str], None]  # first and last number, outcome, error
+# The arguments are (progress, first number, last number, outcome, error).
+OnSpanOutcome = Callable[[SpanProgress, int, int, str, str], None]
 
 
 def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
@@ -172,7 +175,8 @@ class TrackedRange:
     def __init__(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
         self.first = span.first
         self.last = span.last
-        self.moved_by = moved_by  # the current numbers minus the original numbers
+        # The current numbers are this much higher than the original ones.
+        self.moved_by = moved_by
         self.progress = ref(progress)
 
 
@@ -187,11 +191,13 @@ class DurableReceipts:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, is_out: Callable[[int, int, int], bool]) -> None:
-        """``is_out`` says whether a message (agent, priority, number) that is not acknowledged has left."""
+        """Begin without spans. ``is_out(agent, priority, number)`` says whether an unacknowledged message was sent."""
         self.loop = loop
         self.is_out = is_out
-        self.leaving: dict[SentSpan, SpanProgress] = {}  # unsent spans whose receipts wait for them to be sent
-        self._tracked: dict[OutboxKey, list[TrackedRange]] = {}  # by sequence, in the order of their numbers
+        # These spans are not sent yet, and a receipt is waiting for that.
+        self.leaving: dict[SentSpan, SpanProgress] = {}
+        # The ranges of each sequence are sorted by their numbers.
+        self._tracked: dict[OutboxKey, list[TrackedRange]] = {}
         self._count = 0
         self._prune_at = SPARE
         self._unawaited_spans = 0
@@ -264,7 +270,9 @@ class DurableReceipts:
         """Report that messages were handled, or never will be. They may be parts of several spans that were stored."""
         if cause == DELIVERED:
             self.acked(span)
-        for tracked, progress in () if cause in (STORED, DECLINED, DELIVERED) else self._find(span):
+        if cause in (STORED, DECLINED, DELIVERED):
+            return  # With these, a forwarding server reports progress, and the messages have not ended.
+        for tracked, progress in self._find(span):
             first = max(span.first, tracked.first)
             last = min(span.last, tracked.last)
             progress.ended(first - tracked.moved_by, last - tracked.moved_by, cause, error)

@@ -54,19 +54,23 @@ from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
 from zmesh.security.policy.rules import Act, subscription_act
 
-MS: Final = 1000
-TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
-ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear in its node's record
+MS_PER_S: Final = 1000
+# A copy waits only this long for an agent with a random id, because a restart gives that agent another id.
+TRANSIENT_S: Final = 3600.0
+# A reported member has this long to appear in its node's record.
+ANNOUNCING_S: Final = 30.0
 PLAN_MS: Final = 250  # A plan is renewed this often, because members expire and sessions end without any notice.
-MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
-MAX_LEFT_GROUPS: Final = 100  # remembered per agent; this bounds the memory of one that keeps changing groups
+# A group or queue has at most this many stored members, since each gets a copy.
+MAX_MEMBERS: Final = 10_000
+# An agent remembers this many groups that it has left, which bounds the memory of one that keeps changing groups.
+MAX_LEFT_GROUPS: Final = 100
 
 
 class LocalMember(Protocol):
     """The part of an ``Agent`` that is used here."""
 
     agent_id: int
-    queues: dict[str, str]  # maps each group to the queue that the agent has joined
+    queues: dict[str, str]  # Maps each group to the queue that the agent has joined.
     is_lasting: bool  # The program chose the agent's id, so the id survives a restart.
 
 
@@ -75,10 +79,18 @@ class PublishPlan(NamedTuple):
 
     choices: list[list[MemberCopy]]  # For each copy, the least busy of these receivers is chosen.
     forbidden: set[MemberCopy]  # The policy does not let the receivers of these copies have them.
-    older: list[str]  # subscribing nodes that do not support durable publishing
+    older: list[str]  # These subscribing nodes do not support durable publishing.
+    # The plan is valid for these subscribing nodes and this directory, for ``PLAN_MS``.
     nodes: list[str]
     directory_version: int
     made_ms: int
+
+
+class _MembersQuery(NamedTuple):
+    """A node was asked for its members over ``link``. It reports changes for as long as that link is open."""
+
+    link: Outbox
+    answered: asyncio.Event
 
 
 class Recipients:
@@ -100,7 +112,7 @@ class Recipients:
         agents: Mapping[int, LocalMember],
         absence_s: float,
     ) -> None:
-        """``agents`` are this node's agents. ``absence_s`` is how long an absent member still gets messages."""
+        """Create the locator. ``agents`` are this node's. An absent member still gets messages for ``absence_s``."""
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
@@ -113,12 +125,14 @@ class Recipients:
         self._absence_s = absence_s
         # The keys are (group or pattern, queue). The queue is "" for ordinary members.
         self._members: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}
-        self._matching: dict[str, list[tuple[str, str]]] = {}  # a cache: the keys of ``_members`` that match a group
+        # Caches the keys of ``_members`` that match each group.
+        self._matching: dict[str, list[tuple[str, str]]] = {}
         # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
         self._is_preparing = False
-        self._plans: dict[tuple[int, str], PublishPlan] = {}  # by publishing agent and topic
+        # The key is (publishing agent, topic).
+        self._plans: dict[tuple[int, str], PublishPlan] = {}
         # Maps each typed subscriber of this node to its only membership.
         self._typed: dict[int, ReportedMember] = {}
         # The closed members of durable groups. Publishers of earlier versions know a group only by its members.
@@ -126,11 +140,10 @@ class Recipients:
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
         self._left: dict[int, dict[str, ReportedMember]] = {}
-        # Maps each node that was asked for its members to the link used, and an event that its answer sets.
-        self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}
-        self._all_asked_at = -1  # the version of the member table at the last ``ask_earlier_nodes``
-        self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
-        self._outdated: dict[str, None] = {}  # nodes that must be asked again, because the policy has changed
+        self._asked: dict[str, _MembersQuery] = {}
+        self._all_asked_at = -1  # The member table had this version at the last ``ask_earlier_nodes``.
+        self._askers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
+        self._outdated: dict[str, None] = {}  # These nodes must be asked again, because the policy has changed.
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
         plane.dispatcher.register_control(MembersReport, self._receive_members)
@@ -201,7 +214,10 @@ class Recipients:
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
 
     def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
-        """The next node sees this node as the sender, so check the original sender's rights here too."""
+        """Whether the policy lets this node give another node's work items to an agent.
+
+        The next node may see this node as the sender, so the original sender's rights are checked here too.
+        """
         own = self._runtime.node_id
         node_id = self.home_of(to_agent)
         if node_id is None or node_id == own:
@@ -217,8 +233,10 @@ class Recipients:
 
     def is_for_earlier_group(self, work: StoredSpan) -> bool:
         target = decode_target(work.target) if work.target else None
-        keys = self._directory.table.heirs(target) if isinstance(target, GroupQueue) else ()
-        groups = filter(None, map(self._directory.table.records.get, keys))
+        if not isinstance(target, GroupQueue):
+            return False
+        table = self._directory.table
+        groups = (table.records[key] for key in table.heirs(target) if key in table.records)
         return not all(group.is_revision_8 or group.has_ended for group in groups)
 
     def choose_agent(self, target: Capability, from_agent: int) -> int | None:
@@ -227,14 +245,16 @@ class Recipients:
         return None
 
     def heirs(self, queue: GroupQueue) -> list[QueueHeir]:
-        """A version whose workers are handing over comes after the others."""
+        """Return the groups that have members for a queue's events. One whose workers are handing over comes last."""
 
         def is_unready(key: tuple[str, str]) -> bool:
             agents_of = self._registry.agents_of
             return not any(agents_of(node_id)[agent_id].healthy for agent_id, node_id, _ in self._registry.members(key))
 
         keys = list(self._directory.table.heirs(queue))
-        versions = [QueueHeir(pattern) for pattern, _ in (sorted(keys, key=is_unready) if len(keys) > 1 else keys)]
+        if len(keys) > 1:
+            keys.sort(key=is_unready)
+        versions = [QueueHeir(pattern) for pattern, _ in keys]
         heirs = []
         for heir in (*versions, *self._directory.table.split_off(queue)):
             key = heir.pattern, queue.name
@@ -327,19 +347,22 @@ class Recipients:
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
-        self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
+        # Either all copies are stored, or none.
+        self._durable.check_room(sum(map(len, copies.values())))
         publish = partial(self._durable.publish, from_agent, group, options)
         commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
         count = len(commits)
         if options.encoding is not Encoding.BYTES and not options.is_sealed:  # Only typed topics have durable groups.
             held = self._held.copy_for_later(from_agent, group, (*copies, *unsent), len(data))
-            commits += [publish(held, data)] if held else []
+            if held:
+                commits.append(publish(held, data))
         if unsent:
             commits += starmap(partial(self._durable.dead_letter_unsent, from_agent, group, options), unsent.items())
         # ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
         receipts: list[Receipt] = results[:count]
-        receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
+        message_id = receipts[0].message_id if receipts else f"{group}:earlier"
+        receipt = Receipt(GroupDelivery(receipts), 0, message_id)
         if older:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
         else:
@@ -403,12 +426,12 @@ class Recipients:
     def _choices(self, from_agent: int, group: str) -> Iterator[list[MemberCopy]]:
         """Yield the possible receivers of each copy."""
         keys = self._keys_of(group)
-        plain = (self._members_to_serve(key).values() for key in keys if not key[1])
+        plain = (self._members_to_serve((pattern, name)).values() for pattern, name in keys if not name)
         members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
-            yield [MemberCopy(agent_id, int(wait_s * MS))]
-        served = [key for key in keys if key[1] and self._members_to_serve(key)]
+            yield [MemberCopy(agent_id, int(wait_s * MS_PER_S))]
+        served = [(pattern, name) for pattern, name in keys if name and self._members_to_serve((pattern, name))]
         now_ms = self._runtime.wall_ms()
         for queue in self._directory.table.targets(group, served, now_ms):
             target = encode_target(queue)
@@ -431,10 +454,11 @@ class Recipients:
     def _listed(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
         may = self._runtime.access.may
+        pattern, _ = key
         return [
             agent_id
             for agent_id, node_id, _ in self._registry.members(key)
-            if may(node_id, Act.SUBSCRIBE, key[0], agent_id)
+            if may(node_id, Act.SUBSCRIBE, pattern, agent_id)
         ]
 
     # -- the members of groups, present or absent ----------------------------------------------------------------------
@@ -480,7 +504,8 @@ class Recipients:
         if found is None:
             if len(self._matching) >= MAX_MEMBERS:
                 self._matching.clear()
-            found = self._matching[group] = [key for key in self._members if matches(key[0], group)]
+            found = [(pattern, queue) for pattern, queue in self._members if matches(pattern, group)]
+            self._matching[group] = found
         return found
 
     def _members_to_serve(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
@@ -498,7 +523,8 @@ class Recipients:
                 if age_ms > SEEN_MS or member.seen_ms < ended_ms <= now_ms:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
             elif (
-                age_ms - self._runtime.clock_steps.skipped_ms(self._absence_s * MS) > self._absence_s * MS + SEEN_MS
+                age_ms - self._runtime.clock_steps.skipped_ms(self._absence_s * MS_PER_S)
+                > self._absence_s * MS_PER_S + SEEN_MS
                 or member.seen_ms < ended_ms
                 # A disconnected member may return.
                 or (not member.has_fixed_id and self._node_of_member(agent_id) is None)
@@ -515,18 +541,18 @@ class Recipients:
     def _update_members(self, reported: Iterable[ReportedMember]) -> None:
         self._plans.clear()
         now_ms = self._runtime.wall_ms()
-        for one in reported:
-            key = one.group, one.queue
-            if one.is_exclusive:
-                for other in [other for other in self._members if other != key or one.is_in_directory]:
-                    self._remove(other, one.agent_id)
-            if one.is_in_directory:
+        for member in reported:
+            key = member.group, member.queue
+            if member.is_exclusive:
+                for other in [other for other in self._members if other != key or member.is_in_directory]:
+                    self._remove(other, member.agent_id)
+            if member.is_in_directory:
                 continue
-            if not one.is_present or key not in self._members or one.agent_id not in self._members[key]:
-                for other in [other for other in self._members if other[0] == one.group]:
-                    self._remove(other, one.agent_id)  # An agent is in a group either directly or through one queue.
-                if one.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
-                    self._put(key, StoredGroupMember(one.agent_id, now_ms, one.has_fixed_id))
+            if not member.is_present or key not in self._members or member.agent_id not in self._members[key]:
+                for other in [(group, queue) for group, queue in self._members if group == member.group]:
+                    self._remove(other, member.agent_id)  # An agent is in a group directly, or through one queue.
+                if member.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
+                    self._put(key, StoredGroupMember(member.agent_id, now_ms, member.has_fixed_id))
 
     def _put(self, key: tuple[str, str], member: StoredGroupMember) -> None:
         if key not in self._members:
@@ -568,7 +594,8 @@ class Recipients:
                 for answer in waits:
                     await answer.wait()
         for answer in waits:
-            answer.set()  # a node that does not answer is not waited for again
+            # A node that has not answered is not waited for again.
+            answer.set()
 
     def _ask(self, node_id: str) -> asyncio.Event | None:
         """An event that is set when the node has answered. None if it cannot be asked now."""
@@ -576,12 +603,12 @@ class Recipients:
             return None
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
-        if asked is None or asked[0] is not link or node_id in self._outdated:
-            self._asked = {name: each for name, each in self._asked.items() if each[0].closed is None}
+        if asked is None or asked.link is not link or node_id in self._outdated:
+            self._asked = {name: query for name, query in self._asked.items() if query.link.closed is None}
             self._outdated = {name: None for name in self._outdated if name in self._asked and name != node_id}
-            asked = self._asked[node_id] = link, asyncio.Event()
+            asked = self._asked[node_id] = _MembersQuery(link, asyncio.Event())
             link.append_control(AskMembers())
-        return asked[1]
+        return asked.answered
 
     def _receive_members(self, outbox: Outbox, report: MembersReport) -> None:
         node_id = outbox.origin.node_id
@@ -589,18 +616,22 @@ class Recipients:
             return
         now = self._runtime.clock()
         may = self._runtime.access.may
-        self._unlisted = {agent_id: entry for agent_id, entry in self._unlisted.items() if now < entry[1]}
-        for one in report.members:
-            if one.is_present and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:
-                self._unlisted.setdefault(one.agent_id, (node_id, now + ANNOUNCING_S))
+        self._unlisted = {agent_id: (home, until) for agent_id, (home, until) in self._unlisted.items() if now < until}
+        for member in report.members:
+            if (
+                member.is_present
+                and len(self._unlisted) < MAX_MEMBERS
+                and self._registry.home_of(member.agent_id) is None
+            ):
+                self._unlisted.setdefault(member.agent_id, (node_id, now + ANNOUNCING_S))
         self._update_members(
-            one
-            for one in report.members
-            if self._registry.home_of(one.agent_id) in (node_id, None)
-            and not (one.is_present and may(node_id, subscription_act(one.queue), one.group) is False)
+            member
+            for member in report.members
+            if self._registry.home_of(member.agent_id) in (node_id, None)
+            and not (member.is_present and may(node_id, subscription_act(member.queue), member.group) is False)
         )
         if report.is_last:
-            self._asked[node_id][1].set()
+            self._asked[node_id].answered.set()
 
     # -- members on this node ------------------------------------------------------------------------------------------
 
@@ -613,23 +644,25 @@ class Recipients:
 
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
-        one = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
+        member = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
         typed = self._typed.get(agent.agent_id)
-        if typed is not None and is_present == ((typed.group, typed.queue) == (one.group, one.queue)):
-            one = typed if is_present else one
-        else:
-            self._typed.pop(agent.agent_id, None)  # The program has changed the agent's memberships itself.
+        is_own_group = typed is not None and (typed.group, typed.queue) == (member.group, member.queue)
+        if is_present != is_own_group:
+            # A typed subscriber joins another group, or leaves its own: the program has taken over its memberships.
+            self._typed.pop(agent.agent_id, None)
+        elif typed is not None and is_present:
+            member = typed
         self._left.get(agent.agent_id, {}).pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:
             left = self._left.setdefault(agent.agent_id, {})
-            left[group] = one
+            left[group] = member
             if len(left) > MAX_LEFT_GROUPS:
                 del left[next(iter(left))]
         if self._is_loaded:
-            self._update_members([one])
+            self._update_members([member])
         askers = [asker for asker in self._askers if asker.closed is None]
         for asker in askers:
-            asker.send_control(MembersReport([one], is_last=False))
+            asker.send_control(MembersReport([member], is_last=False))
         flushes = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
@@ -644,20 +677,21 @@ class Recipients:
         subscriber that it replaces in a deploy. Raises ``JournalError``, ``Refused``.
         """
         agent_id = agent.agent_id
-        key = group, queue or ""
+        queue = queue or ""
+        key = group, queue
         self._kept.pop(agent_id, None)
         # The agent's stored events may be delivered during the following waits, so its pattern must be known now.
-        self._typed[agent_id] = ReportedMember(group, agent_id, key[1], agent.is_lasting)
+        self._typed[agent_id] = ReportedMember(group, agent_id, queue, agent.is_lasting)
         is_in_directory = False
         if agent.is_lasting:
             self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)
             is_in_directory = await self._directory.begin(agent_id, key, function, former_pattern)
-        one = ReportedMember(
-            group, agent_id, key[1], agent.is_lasting, is_exclusive=True, is_in_directory=is_in_directory
+        member = ReportedMember(
+            group, agent_id, queue, agent.is_lasting, is_exclusive=True, is_in_directory=is_in_directory
         )
-        self._typed[agent_id] = one
+        self._typed[agent_id] = member
         if agent.is_lasting:
-            self._kept[agent_id] = one
+            self._kept[agent_id] = member
             # Publishers of earlier versions may still have this agent's id under its former pattern.
             for old in self._directory.table.predecessors([key]):
                 await self.announce_membership(agent, old.pattern, old.queue, is_present=False)

@@ -37,7 +37,8 @@ from zmesh.messaging.runtime import NodeRuntime
 # Work is taken over only after this delay. The sender may reassign it first, or this node may still find the sender
 # after a start or a partition.
 UNATTENDED_S: Final = 5.0
-RECLAIM_S: Final = 3 * CHECK_S  # a sender that has reclaimed a sequence within this time is attending to it
+# A sender that has reclaimed a sequence within this time is attending to it.
+RECLAIM_S: Final = 3 * CHECK_S
 WAITING_S: Final = 15.0  # Waiting this long for an absent agent is reported. A restart takes less time.
 # A handler is reported if it is silent for this long while messages wait. The limit is high, because work can be slow.
 STUCK_S: Final = 120.0
@@ -62,7 +63,8 @@ class OrphanedWork:
         self._since: dict[SequenceKey, float] = {}
         self._moving: dict[SequenceKey, None] = {}
         self._check_at = 0.0
-        self._at_once = MOVED_AT_ONCE  # the spans per takeover, which shrinks while commits fail
+        # One takeover moves at most this many spans. The limit shrinks while commits fail.
+        self._at_once = MOVED_AT_ONCE
 
     def handle_timeout(self, now: float) -> float:
         """Look for orphaned work, and start taking it over. Returns when to call this again."""
@@ -79,7 +81,8 @@ class OrphanedWork:
                 continue
             since = self._since[sequence] = before.get(sequence, now)
             if has_sender and sequence not in before:
-                self._inbox.work.suspend_and_ask([sequence])  # the sender may have reassigned the work already
+                # The sender may have reassigned the work already.
+                self._inbox.work.suspend_and_ask([sequence])
             if now - since < UNATTENDED_S or sequence in self._moving:
                 continue
             is_attended = has_sender and self._is_attended(now, sequence)
@@ -100,7 +103,8 @@ class OrphanedWork:
     def _suspend(self, now: float, sequence: SequenceKey) -> bool:
         """Suspend a sequence, unless its agent makes progress."""
         machine = self._inbox.machine
-        if self._inbox.work.release(now, sequence) is not None:  # the handler of a closed agent may still run
+        # Try this even for a closed agent, whose handler may still be running.
+        if self._inbox.work.release(now, sequence) is not None:
             return True
         return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
 
@@ -113,7 +117,8 @@ class OrphanedWork:
         """
         machine = self._inbox.machine
         spans = machine.unended_spans(sequence) if with_first else machine.waiting_spans(sequence)
-        workers: dict[tuple[object, ...], list[int]] = {}  # a cache for ``_workers_for``
+        # Spans with the same key have the same workers, so the results are cached.
+        workers: dict[tuple[object, ...], list[int]] = {}
         for span in spans:
             stored = self._inbox.spans.by_row[span.row]
             if not (span.is_reassignable or is_queue(stored.target)):
@@ -135,7 +140,7 @@ class OrphanedWork:
             if is_served and not may_overtake(stored.target):
                 return []
             workers = self._locator.workers(stored)
-        except msgspec.DecodeError:  # earlier versions do not send the target
+        except msgspec.DecodeError:  # Earlier versions do not send the target.
             return []
         if stored.is_reassignable or self._locator.home_of(stored.to_agent) == self._runtime.node_id:
             # Only a replayed dead letter follows its own agent to another node. Other items have a sender for that.
@@ -147,6 +152,7 @@ class OrphanedWork:
             return [one for one in others if one == chosen] or others[:1]
         if is_served:
             return others
+        # Prefer the agents on this node.
         return [one for one in others if self._locator.home_of(one) == self._runtime.node_id] or others
 
     async def _take_over(self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool) -> None:
@@ -155,11 +161,12 @@ class OrphanedWork:
         committed = []
         try:
             stays_up_to = 0
-            if is_served:  # an item that waits for its next attempt stays
+            # An item that waits for its next attempt stays with its agent.
+            if is_served:
                 stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
             movable = self._movable(sequence, is_served=is_served)
             if only_replayed:
-                movable = (each for each in movable if not each[0].is_reassignable)
+                movable = ((span, workers) for span, workers in movable if not span.is_reassignable)
             chosen = list(islice(((span, workers) for span, workers in movable if span.first > stays_up_to), at_once))
             copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
             for _, _, copy in copies:
@@ -190,11 +197,14 @@ class WaitingMessages:
         self._access = runtime.access
         self._inbox = inbox
         self._outbox = outbox
-        self._since: dict[int, float] = {}  # since when messages have waited for each absent agent
-        self._absent: list[str] = []  # the sources of open problems about absent agents
-        self._stuck: list[str] = []  # and of those about stuck agents
+        # Maps each absent agent to the time since which messages have waited for it.
+        self._since: dict[int, float] = {}
+        # These lists have the sources of the open problems about absent and about stuck agents.
+        self._absent: list[str] = []
+        self._stuck: list[str] = []
+        # The last result of ``_find``, and the state of the journal for which it was computed.
         self._found: dict[int, tuple[list[StoredSpan], int]] = {}
-        self._searched_at: object = None
+        self._searched_state: object = None
         self._check_at = 0.0
 
     def handle_timeout(self, now: float) -> float:
@@ -207,8 +217,8 @@ class WaitingMessages:
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
-        if state != self._searched_at:  # The search looks at every message, so an idle node does not repeat it.
-            self._searched_at = state
+        if state != self._searched_state:  # The search looks at every message, so an idle node does not repeat it.
+            self._searched_state = state
             self._found = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
         waiting = dict(self._found)
         for (address, _), backlog in self._outbox.backlogs.all.items():
@@ -265,18 +275,20 @@ class WaitingMessages:
 
 
 def _source(agent: int, encoded_target: str) -> str:
-    """A queue without members is named, because its address is a hash that means nothing to the user."""
+    """Return the source of a problem. A queue is described by name, because its address is only a hash."""
     return _remedy(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
 
 
 def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     ids = list(islice((each for span in spans for each in span.ids()), MAX_NAMED))
+    if count > MAX_NAMED:
+        ids.append("...")
     targets = dict.fromkeys(span.target for span in spans)
     remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))
     receiver = "their queue group" if agent == address_of(spans[0].target) else f"agent {agent}"
     return (
         f"durable messages on this node are waiting for {receiver}, which is not running ({count:,}: "
-        f"{', '.join(ids)}{', ...' if count > MAX_NAMED else ''}): start {remedy}"
+        f"{', '.join(ids)}): start {remedy}"
     )
 
 

@@ -54,17 +54,21 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------
 
-CHECK_S: Final = 0.5  # the interval between checks of which agents are away, and how fast the others are
-POLL_S: Final = 5.0  # the interval between polls of a node's progress
+# At this interval, the sender checks which agents are away, and how fast the others are.
+CHECK_S: Final = 0.5
+# At this interval, the sender asks the receiving nodes for their progress.
+POLL_S: Final = 5.0
 MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
 MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
 SUSPECTED_SPANS: Final = 16  # If a message has killed its node, it is among this many of the oldest unfinished spans.
-MAX_MOVED_AWAY: Final = 10_000  # the limit for the sequences in ``WorkQueue._moved_away``
+# ``WorkQueue._moved_away`` has at most this many sequences.
+MAX_MOVED_AWAY: Final = 10_000
 # Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
 # stay, as the item may end soon.
 MIN_RECLAIMED: Final = 64
 
-Move = tuple[SentSpan, int]  # a span, and its new agent
+# A move is a span and the id of its new agent.
+Move = tuple[SentSpan, int]
 
 
 class Reassignment(NamedTuple):
@@ -106,11 +110,13 @@ class WorkQueue:
         self._acks = acks
         self._journal_id = spans.table.journal.journal_id
         self._absences = AbsenceTracker(takeover_s)
-        self._moving: dict[SentSpan, None] = {}  # spans of a ``Reassignment`` that has not ended
+        # These spans belong to a ``Reassignment`` that has not ended.
+        self._moving: dict[SentSpan, None] = {}
         # Reassigned messages may still be on the disk of their previous node. This maps their sequences to the last
         # reassigned number and that node.
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
-        self._slow: dict[OutboxKey, int] = {}  # the number of the slow item that blocks each sequence
+        # Maps a sequence to the number of the slow item that blocks it.
+        self._slow: dict[OutboxKey, int] = {}
         # Only these sequences can be released. Any other has got its assignments, which have ended its suspension.
         self._reclaimed: set[OutboxKey] = set()
         # ``KeptRecovery`` settles these sequences. Each has the last number that its agent's node reported, if any.
@@ -197,8 +203,9 @@ class WorkQueue:
             for span in self._to_reclaim(agent_id, next(iter(spans)), next(reversed(spans))):
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 questions.setdefault(node_id, {})[span.sequence] = span.last
-        self._slow = {key: number for key, number in self._slow.items() if key[0] in self._backlog.unfinished}
-        self._reclaimed = {key for key in sorted(self._reclaimed) if key[0] in self._backlog.unfinished}
+        busy = self._backlog.unfinished
+        self._slow = {(agent, priority): number for (agent, priority), number in self._slow.items() if agent in busy}
+        self._reclaimed = {(agent, priority) for agent, priority in sorted(self._reclaimed) if agent in busy}
         for node_id, lasts in questions.items():
             if self._locator.is_up(node_id):
                 self._reclaimed.update(lasts)
@@ -206,7 +213,10 @@ class WorkQueue:
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
 
     def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
-        """A node answers for a whole sequence, so the spans between these two need not be looked at."""
+        """Return those of an agent's oldest and newest span that should be reclaimed.
+
+        A node answers for a whole sequence, so the spans between these two need not be examined.
+        """
         reachability = self._locator.reachability(agent_id)
         if reachability is Reachability.ABSENT:
             return [span for span in (oldest, newest) if not self.is_unsent(span)]
@@ -258,6 +268,7 @@ class WorkQueue:
         return [worker for worker in self._workers_for(stored) if not self._backlog.work_of(worker)]
 
     def _substitute_for(self, stored: StoredSpan) -> int | None:
+        """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
         target = decode_target(stored.target)
         if isinstance(target, GroupQueue):
             heirs = self._locator.heirs(target)
@@ -295,7 +306,7 @@ class WorkQueue:
         """End the parts of a span that are committed for another agent now."""
         stored = self._spans.stored.get(before)
         if stored is None:
-            return  # it has just expired
+            return  # The span has just expired.
         node_id = "" if self.is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
         self._shipper.receipts.forget(before._replace(first=parts[0].first))
         self.end_parts(before, [(part.first, part.last) for part in parts])
@@ -389,7 +400,8 @@ class WorkQueue:
             self._spans.delete_soon(self._shipper.remove(span))
 
     def _receive_gone(self, reports: Iterable[SequenceSpan]) -> None:
-        gone: dict[OutboxKey, dict[int, list[tuple[int, int]]]] = {}  # ranges of numbers, by sequence and producer id
+        # Collect the ranges of numbers by sequence and by producer id.
+        gone: dict[OutboxKey, dict[int, list[tuple[int, int]]]] = {}
         for report in reports:
             by_producer = gone.setdefault((report.to_agent, report.priority), {})
             by_producer.setdefault(report.producer_id, []).append((report.first, report.last))
@@ -453,10 +465,15 @@ class WorkQueue:
             spans = self._backlog.spans_of(*sequence, position.last)
             left = ranges_of(part for span in spans for part in self.unfinished_parts(span))
             known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
-            last = min(position.last, known[-1][1] if known else 0)  # for earlier versions, which ignore ``known``
+            # Earlier versions ignore ``known``, so ``last`` must not exceed it.
+            last = 0
+            if known:
+                _, last_known = known[-1]
+                last = min(position.last, last_known)
             if len(left) > MAX_DURABLE_BATCH:
                 left = left[:MAX_DURABLE_BATCH]
-                last = min(last, left[-1][1])
+                _, last_listed = left[-1]
+                last = min(last, last_listed)
             updates.append(AssignmentUpdate(*sequence, last, left, known))
         if updates:
             self._acks.send(node_id, DurableBatchAck(self._journal_id, assignments=updates))
@@ -464,7 +481,8 @@ class WorkQueue:
 
 # -- at the receiver ---------------------------------------------------------------------------------------------------
 
-ASK_S: Final = 0.5  # the interval at which a sender is asked what is still assigned here
+# At this interval, a sender is asked which work is still assigned to this node.
+ASK_S: Final = 0.5
 SUSPENSION_S: Final = 10.0  # After this long, work resumes without an answer, because the sender may be gone for good.
 
 
@@ -495,16 +513,18 @@ class ReceivedWork:
         self._locator = locator
         self._acks = acks
         self._progress = progress
-        self.is_leaving = False  # the node leaves, and releases no more work
-        self._sequences: dict[int, dict[SequenceKey, None]] = {}  # each agent's sequences that have work items
-        self._suspended: dict[SequenceKey, float] = {}  # the end of each sequence's suspension
+        self.is_leaving = False  # A node that is leaving releases no more work.
+        self._sequences: dict[int, dict[SequenceKey, None]] = {}  # Maps an agent to its sequences with work items.
+        self._suspended: dict[SequenceKey, float] = {}  # Maps a sequence to the end of its suspension.
         self._ask_at = 0.0
         self._absent_senders: dict[str, None] = {}
-        self.reclaimed_at: dict[SequenceKey, float] = {}  # when each sequence was last reclaimed by its sender
+        # Maps a sequence to the time when its sender last reclaimed it.
+        self.reclaimed_at: dict[SequenceKey, float] = {}
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
-        if stored.is_reassignable or is_queue(stored.target):  # the latter includes replayed dead letters
+        # A replayed dead letter of a queue counts too, although its sender cannot reassign it.
+        if stored.is_reassignable or is_queue(stored.target):
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._sequences.setdefault(stored.to_agent, {})[sequence] = None
 
@@ -584,7 +604,8 @@ class ReceivedWork:
         """Answer a sender that asks for the progress of a sequence."""
         sequence = SequenceKey(journal_id, position.to_agent, position.priority)
         last = self._machine.last(sequence)
-        if last < position.last:  # this journal is older than the one that had these messages
+        # If this journal was rolled back, tell the sender how far it really goes.
+        if last < position.last:
             self._acks.add_stored(AckStored(sequence, last))
         self._progress.report_ended(sequence)
 
@@ -626,7 +647,8 @@ class ReceivedWork:
         stored = dispatched.stored
         last_started = dispatched.next if dispatched.is_busy else dispatched.next - 1
         for number in range(last_started + 1, dispatched.last + 1):
-            if (attempt := stored.attempts.get(number, 0)) > 0:  # it was counted in advance
+            # The attempt was counted in advance, but will not happen now.
+            if (attempt := stored.attempts.get(number, 0)) > 0:
                 self._updates.count(stored, number, attempt - 1)
                 self._progress.report_attempts(stored, number, number, attempt - 1)
         self._machine.shorten(dispatched.span, last_started)

@@ -71,7 +71,8 @@ def topic_of(group: str | None) -> bytes:
     """
     if group is None:
         return BROADCAST_TOPIC
-    return (b"p" if is_pattern(group) else b"g") + group.encode() + b"\0"
+    kind = b"p" if is_pattern(group) else b"g"
+    return kind + group.encode() + b"\0"
 
 
 def conflated_topic_of(group: str) -> bytes:
@@ -160,6 +161,10 @@ def published_messages(
             (ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, encoding, origin, first),)
         )
     else:
+        key_columns: tuple[Iterable[object], ...] = ()
+        if keys is not None:
+            # ``map`` passes arguments by position, so the three fields before ``_key`` get their defaults.
+            key_columns = repeat(None), repeat(None), repeat(False), keys
         messages = map(
             ReceivedMessage,
             repeat(sender),
@@ -173,7 +178,7 @@ def published_messages(
             repeat(encoding),
             repeat(origin),
             count(first),
-            *(() if keys is None else (repeat(None), repeat(None), repeat(False), keys)),
+            *key_columns,
         )
     return messages if trace is None else of_trace(messages, trace)
 
@@ -248,7 +253,7 @@ class LocalMembers:
         self._members: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
         # This caches the ids of the agents that receive each topic.
-        self._found: dict[bytes, tuple[int, ...]] = {}
+        self._receivers_by_topic: dict[bytes, tuple[int, ...]] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         # Every agent gets broadcasts, but only these pass them to a user's code.
         self._broadcast_listeners: dict[int, None] = {}
@@ -297,7 +302,7 @@ class LocalMembers:
         self._members.setdefault(topic, {})[agent_id] = last
         if topic[0] == PATTERN:
             self._patterns.add(group, agent_id)
-        self._found.clear()
+        self._receivers_by_topic.clear()
         return topic
 
     def leave(self, agent_id: int, topic: bytes) -> bool:
@@ -308,7 +313,7 @@ class LocalMembers:
         del members[agent_id]
         if topic[0] == PATTERN:
             self._patterns.discard(group_of(topic) or "", agent_id)
-        self._found.clear()
+        self._receivers_by_topic.clear()
         if not members:
             del self._members[topic]
         return not members
@@ -386,14 +391,14 @@ class LocalMembers:
         mailboxes = self._mailboxes
         first = frame.first
         record_groups = frame.record_groups
-        members = self._found.get(topic) or self._receivers_of(topic)
+        members = self._receivers_by_topic.get(topic) or self._receivers_of(topic)
         slow_consumers = self.slow_consumers
         is_plain = frame.options is None and frame.priority == NORMAL
-        credit_bytes = frame.size // (
-            len(record_groups[0].payloads)
-            if len(record_groups) == 1
-            else sum(len(record_group.payloads) for record_group in record_groups)
-        )
+        if len(record_groups) == 1:
+            message_count = len(record_groups[0].payloads)
+        else:
+            message_count = sum(len(record_group.payloads) for record_group in record_groups)
+        credit_bytes = frame.size // message_count
         held = 0
         for record_group in record_groups:
             length = len(record_group.payloads)
@@ -403,7 +408,8 @@ class LocalMembers:
                 self._refuse(origin, record_group, first)
                 first += length
                 continue
-            if (trace := record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None) is not None:
+            trace = record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None
+            if trace is not None:
                 self._runtime.tracing.follow(trace)
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
@@ -412,9 +418,8 @@ class LocalMembers:
                 if is_own and agent_id == record_group.from_agent:
                     self._own_topics[agent_id] = topic
                     continue
-                credit = slow_consumers.credit_for(
-                    agent_id, source, topic, credit_bytes * length if frame.priority >= HIGH else 0
-                )
+                urgent_bytes = credit_bytes * length if frame.priority >= HIGH else 0
+                credit = slow_consumers.credit_for(agent_id, source, topic, urgent_bytes)
                 if credit is None:
                     slow_consumers.skip(agent_id, origin, first, length)
                     continue
@@ -427,8 +432,9 @@ class LocalMembers:
                 batch.trace = trace or NO_TRACE
                 if not is_plain:
                     self._apply_options(batch, frame)
-                if left := replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch):
-                    held += slow_consumers.hold(credit, credit_bytes * left)
+                unfinished = replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch)
+                if unfinished:
+                    held += slow_consumers.hold(credit, credit_bytes * unfinished)
             first += length
         return held
 
@@ -532,12 +538,12 @@ class LocalMembers:
 
     def members_of(self, topic: bytes) -> Sequence[int]:
         """Return the ids of the agents that subscribe to ``topic``, without duplicates."""
-        found = self._found.get(topic)
+        found = self._receivers_by_topic.get(topic)
         if found is None:
-            if len(self._found) >= MAX_FOUND:
-                self._found.clear()
+            if len(self._receivers_by_topic) >= MAX_FOUND:
+                self._receivers_by_topic.clear()
             members = dict.fromkeys(self._members.get(topic, ()))
             if topic[0] == GROUP and self._patterns:
                 members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
-            found = self._found[topic] = tuple(members)
+            found = self._receivers_by_topic[topic] = tuple(members)
         return found

@@ -22,8 +22,10 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
 HIGH: Final = int(MessagePriority.HIGH)
-LOCAL_WINDOW_BYTES: Final = 1024 * 1024  # that may wait in this process before a sender must let handlers run
-LIGHT_LOAD_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less gets messages while others hold the window
+# Once this many bytes are waiting or being handled, senders must wait for the handlers.
+LOCAL_WINDOW_BYTES: Final = 1024 * 1024
+# An agent that holds less than this still gets messages while other agents hold the whole window.
+LIGHT_LOAD_BYTES: Final = LOCAL_WINDOW_BYTES // 4
 
 
 class _Account(Struct, eq=False):
@@ -52,10 +54,10 @@ class LocalOutbox(Outbox):
         self.origin.outbox = self
         self._runtime = runtime
         self._dispatcher = dispatcher
-        self._dispatched = 1  # every record below this has been handed to its agent
+        self._dispatched = 1  # Every record below this number has been handed to its agent.
         self._held_bytes = 0
-        self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
-        self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
+        self._accounts: dict[int, _Account] = {}  # Only the agents that hold credit have an account.
+        self._waiting_for: Counter[int | None] = Counter()  # Counts the waiting senders for each receiving agent.
         self._receipts = AckWaiters(runtime.loop)
         runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
@@ -93,22 +95,28 @@ class LocalOutbox(Outbox):
             # Delivering may release the credit of other messages, so count only afterwards.
             if held := self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account):
                 self._count(account, credit_bytes * held)
-        self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on
+        # Reset the pending bytes, and then subtract what handlers and backlogs still hold.
+        self.refill(LOCAL_WINDOW_BYTES)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
         self._receipts.acknowledge(self._dispatched)
         if self._waiting_for:
             self._let_pass()
 
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
-        """Whether other agents hold the window. A new sender does not overtake those that wait for the same agent."""
+        """Whether a message may skip the wait, because only other agents hold the window.
+
+        A new sender does not overtake those that wait for the same agent.
+        """
         is_next = is_woken or self._waiting_for[mailbox] == 1
         return (
             is_next and self._is_lightly_loaded(mailbox) and self.budget_base <= 0 and self.pending_bytes < FRAME_BYTES
         )
 
     def _is_lightly_loaded(self, agent_id: int | None) -> bool:
-        account = None if agent_id is None else self._accounts.get(agent_id)
-        return agent_id is not None and (account is None or account.size < LIGHT_LOAD_BYTES)
+        if agent_id is None:
+            return False
+        account = self._accounts.get(agent_id)
+        return account is None or account.size < LIGHT_LOAD_BYTES
 
     def _handle_timeout(self, now: float) -> float:
         self._let_pass()
@@ -161,17 +169,18 @@ class LocalOutbox(Outbox):
 
         Before its next message it waits until that one has been handled.
         """
-        before = OVERDRAWN.get()
+        last_overdrawn = OVERDRAWN.get()
         if self.budget > 0:
             return
-        if before is None:
+        if last_overdrawn is None:  # The caller is no handler.
             await self._wait_in_queue(size, priority, mailbox)
             return
         self.check_open()
-        if before and priority < HIGH:
+        if last_overdrawn and priority < HIGH:
             with suppress(MessageFailed):
-                await self.handled(before)
-        self.end_record_group()  # else a request may get another number
+                await self.handled(last_overdrawn)
+        # Otherwise, a request could be gathered with earlier ones, and get another number than ``next_record``.
+        self.end_record_group()
         OVERDRAWN.set(self.next_record)
 
     async def _wait_in_queue(self, size: int, priority: int, mailbox: int | None) -> None:
@@ -225,7 +234,8 @@ class LocalOutbox(Outbox):
         if number < self._dispatched:
             ask()
         else:
-            self._call_soon(ask)  # behind the dispatch, which is scheduled
+            # ``_dispatch`` is already scheduled, so it runs first.
+            self._call_soon(ask)
 
     async def handled(self, number: int) -> None:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
@@ -265,14 +275,13 @@ class LocalOutbox(Outbox):
 
 
 def _urgent_first(record_groups: list[RecordGroup], number: int) -> list[tuple[RecordGroup, int]]:
-    """The record groups, urgent ones first, and the number that each begins with.
-
-    The first one given begins with ``number``.
-    """
-    numbered = []
+    """Return (record group, first record number) pairs, urgent groups first. The numbering starts at ``number``."""
+    urgent = []
+    others = []
     for record_group in record_groups:
-        numbered.append((record_group, number))
+        if record_group.priority >= HIGH:
+            urgent.append((record_group, number))
+        else:
+            others.append((record_group, number))
         number += len(record_group.payloads)
-    if len(record_groups) > 1:
-        numbered.sort(key=lambda numbered_group: numbered_group[0].priority < HIGH)
-    return numbered
+    return urgent + others

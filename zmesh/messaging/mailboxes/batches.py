@@ -14,7 +14,8 @@ from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.tracing import TraceHeaders
 
 FIRST: Final = attrgetter("first")
-LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are left
+# Unlike a generator, an iterator of this type knows how many items are left.
+LIST_ITERATOR: Final[type] = type(iter(list[None]()))
 
 
 class Batch(msgspec.Struct, eq=False, gc=False):
@@ -25,34 +26,37 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     """
 
     messages: Iterator[ReceivedMessage]
-    left: int
+    left: int  # This many messages have not been taken yet.
     credit_window: CreditWindow
     reply_to: Outbox | None
     credit_bytes: int
-    deadline: float | None  # by the node's clock
-    is_durable: bool = False  # a reader is done with such a message when it asks for the next one
-    origin: Origin | None = None  # the session that the messages come from
-    first: int = 0  # the number of the first message in that session
-    end: int = 0  # the number after the last
+    deadline: float | None  # The time is by the node's clock.
+    is_durable: bool = False  # A reader confirms such a message by asking for the next one.
+    # The messages come from the session ``origin``, in which they are numbered from ``first`` to below ``end``.
+    origin: Origin | None = None
+    first: int = 0
+    end: int = 0
     priority: int = 1
-    is_buffered: bool = False  # its credit was given back, and it counts in the ``BufferedBytes``
-    cancelled: dict[int, None] | None = None  # requests that were given up before a handler had begun
-    is_stream: bool = False  # these requests are for streams
-    stream_state: dict[int, StreamState] | None = None  # by request
-    is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
-    trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
-    lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
-    agent_id: int = 0  # in whose backlog it waits
-    is_job_work: bool = False  # a job is waiting for these requests
-    position: int = 0  # how many messages the mailbox had received before it
+    is_buffered: bool = False  # The credit was given back, and the batch counts in ``BufferedBytes`` instead.
+    cancelled: dict[int, None] | None = None  # These requests were cancelled before their handler began.
+    is_stream: bool = False  # The requests ask for streams.
+    stream_state: dict[int, StreamState] | None = None  # The key is a request's number.
+    is_of_link: bool = False  # The credit belongs to a link, which all agents of this node share.
+    # The headers that all messages share, or ``NO_TRACE`` or ``OWN_TRACES``. With None, they are unknown.
+    trace: TraceHeaders | None = None
+    lost: str | None = None  # If set, the requester is gone, and gets this reason if it comes back.
+    agent_id: int = 0  # The batch waits in this agent's backlog.
+    is_job_work: bool = False  # A job is waiting for these requests.
+    position: int = 0  # The mailbox had received this many messages before the batch.
 
     def cancel(self, numbers: dict[int, None]) -> int:
         """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""
         own = range(self.first, self.end)
+        # Intersect the two by iterating over the smaller one.
         fewer, others = (own, numbers) if len(own) < len(numbers) else (numbers, own)
         if mine := [number for number in fewer if number in others]:
             self.cancelled = (self.cancelled or {}) | dict.fromkeys(mine)
-        return sum(number >= self.end - self.left for number in mine)
+        return len([number for number in mine if number >= self.end - self.left])
 
     def stream_state_of(self, number: int) -> StreamState:
         if self.stream_state is None:
@@ -74,7 +78,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return copy(self)
 
     def take_alone(self, message: ReceivedMessage) -> None:
-        """Make the next loop over ``messages`` yield only ``message``, which was taken out; the one after, the rest."""
+        """Make the next loop over ``messages`` yield only ``message``. Later loops get the remaining messages."""
         rest = self.messages
 
         def alone() -> Iterator[ReceivedMessage]:
@@ -84,7 +88,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         self.messages = alone()
 
     def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
-        """Make the next loop over ``messages``, and no other, call ``prepare`` with each before it gets it."""
+        """Make the next loop over ``messages``, and no later one, call ``prepare`` before it gets each message."""
         rest = self.messages
 
         def prepared() -> Iterator[ReceivedMessage]:
@@ -130,7 +134,8 @@ class NoCredit:
         """Do nothing."""
 
 
-UNMETERED: Final = NoCredit()  # nobody waits for an agent that would rather lose messages
+# An agent that drops messages when it is full has this window, so that no sender waits for it.
+UNMETERED: Final = NoCredit()
 
 
 class WaitingBatches:
@@ -148,7 +153,8 @@ class WaitingBatches:
             return
         batches = self._by_origin[batch.origin]
         at = bisect_left(batches, batch.first, key=FIRST)
-        while batches[at] is not batch:  # a published message waits for several agents
+        # Several batches have the same numbers if a published message waits for several agents.
+        while batches[at] is not batch:
             at += 1
         del batches[at]
         if not batches:
@@ -157,7 +163,8 @@ class WaitingBatches:
     def among(self, origin: Origin, numbers: range) -> Iterator[tuple[Batch, range]]:
         """The batches in which some of these messages wait, each with the numbers of those."""
         batches = self._by_origin.get(origin, ())
-        for at in range(max(0, bisect_right(batches, numbers.start, key=FIRST) - 1), len(batches)):
+        start = max(0, bisect_right(batches, numbers.start, key=FIRST) - 1)
+        for at in range(start, len(batches)):
             batch = batches[at]
             if batch.first >= numbers.stop:
                 return

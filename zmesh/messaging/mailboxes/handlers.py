@@ -40,12 +40,17 @@ Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
 Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
 Declared = TypeVar("Declared", bound=Callable[..., object])
 MARK: Final = "_zmesh_is_resumable"
-NOT_RESUMABLE: Final = "NotResumable"  # the error type of a FAILURE from a handler that cannot start at an offset
-CANCELLED = "CancelledError"  # the error type of a handler that was cancelled, for a requester that returns
+# A FAILURE record has this error type if the handler cannot start a stream at an offset.
+NOT_RESUMABLE: Final = "NotResumable"
+# A requester that was lost, and returns, gets this error type for its cancelled requests.
+CANCELLED = "CancelledError"
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
-MAX_ROUTES = 1024  # from one agent to those of one node
-CANCEL_GRACE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
-REPLY = Kind.REPLY  # looked up once: it is on the hot path
+# An agent caches at most this many routes for its answers to one node.
+MAX_ROUTES = 1024
+# A cancelled handler gets this long to end. It may ignore its cancellation, or wait for whoever has cancelled it.
+CANCEL_GRACE_S: Final = 5.0
+# These enum members are looked up once, because the hot path uses them.
+REPLY = Kind.REPLY
 ITEM: Final = Kind.ITEM
 _NOT_RUNNING: Final[Any] = None
 # In a handler, and in the tasks it starts: the number of the last record that it sent within its node without credit,
@@ -108,7 +113,8 @@ def handler_name(handler: object) -> str:
     if type(owner).__module__.startswith("zmesh.") and hasattr(owner, "name"):
         return f"{owner.name}()"
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
-    return f"{name.rpartition('<locals>.')[2]}()"
+    _, _, local_name = name.rpartition("<locals>.")
+    return f"{local_name}()"
 
 
 def for_log(message: AgentMessage) -> str:
@@ -123,9 +129,12 @@ def describe_error(error: BaseException) -> tuple[str, str]:
         error_text = str(error)
     except Exception as broken:  # noqa: BLE001  # a handler's exception may do anything when asked for its text
         error_text = f"(str() of the exception raised {type(broken).__name__})"
-    error_text = encodable(error_text)  # a name of a file may have half of a surrogate pair
-    # These names alone describe this agent. An exception of that name which a handler raised is about another agent.
-    return (f"zmesh.{error_type}" if error_type in RESERVED_ERRORS else error_type), error_text
+    # A file name in the text may have half of a surrogate pair.
+    error_text = encodable(error_text)
+    # The reserved names say something about this agent. If its handler raises one, that is about another agent.
+    if error_type in RESERVED_ERRORS:
+        error_type = f"zmesh.{error_type}"
+    return error_type, error_text
 
 
 def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
@@ -133,7 +142,8 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     if isinstance(error, ExpectedError):
         return EXPECTED + error.error_type, error.error_text, error.details
     if isinstance(error, InvalidArguments) and not error.is_of_call:
-        return INVALID_ARGUMENTS, describe_error(error)[1], b""
+        _, error_text = describe_error(error)
+        return INVALID_ARGUMENTS, error_text, b""
     return None
 
 
@@ -173,7 +183,8 @@ class EagerStarter:
         # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
         self._own_references: int | None = None
         self.call_soon = loop.call_soon
-        self.is_closing = False  # the node leaves: handlers that are cancelled now have not failed
+        # While the node leaves, a cancelled handler does not count as failed.
+        self.is_closing = False
 
     def new_context(self, owner: HandlerOwner) -> contextvars.Context:
         """The context variables with which an agent's handlers begin."""
@@ -192,15 +203,15 @@ class EagerStarter:
             initial = self._context
         loop = self._loop
         spare = self._spare
-        if spare is None or spare[0].done():
+        if spare is not None:
+            task, body, context = spare
+        if spare is None or task.done():
             body = _TaskBody()
             context = initial.copy()
             body.send = body.begin
             task = loop.create_task(body, context=context)
-        else:
-            task, body, context = spare
-            if context[OWNER] is not initial[OWNER]:
-                context.run(OWNER.set, initial[OWNER])
+        elif context[OWNER] is not initial[OWNER]:
+            context.run(OWNER.set, initial[OWNER])
         self._spare = None
         self.current = task, context
         enter_task(loop, task)
@@ -208,7 +219,8 @@ class EagerStarter:
             body.yielded = context.run(coroutine.send, None)
         except StopIteration:
             if task.cancelling() or not is_unchanged(context, initial):
-                task.cancel()  # the coroutine cancelled it, or set variables: the next handler needs another one
+                # The coroutine has cancelled the task or set variables, so the next handler needs another task.
+                task.cancel()
             else:
                 self._spare = task, body, context
             return None
@@ -244,7 +256,11 @@ class EagerStarter:
     async def close(self, sparing: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
         """Cancel the ``running`` handlers, and the spare task unless it is ``sparing``, and wait for them."""
         self.is_closing = True
-        tasks = [*running, *([self._spare[0]] if self._spare is not None and self._spare[0] is not sparing else [])]
+        tasks = list(running)
+        if self._spare is not None:
+            spare_task, _, _ = self._spare
+            if spare_task is not sparing:
+                tasks.append(spare_task)
         self._spare = None
         for task in tasks:
             task.cancel()
@@ -264,10 +280,13 @@ class _TaskBody(msgspec.Struct, eq=False):
     coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
     """
 
-    send: Any = None  # the task calls it for each step: first ``begin``, and then the coroutine's own
+    # The task calls ``send`` for each step. At first that is ``begin``, and then the coroutine's own method.
+    send: Any = None
     coroutine: Coroutine[Any, Any, None] | None = None
-    yielded: Any = None  # by the coroutine, until the task has received it
-    handoff: asyncio.Future[None] | None = None  # the task waits for it if it runs before it has a coroutine
+    # The coroutine has yielded this, usually a future, and the task has yet to receive it.
+    yielded: Any = None
+    # The task waits for this future if it runs before it has a coroutine.
+    handoff: asyncio.Future[None] | None = None
 
     def begin(self, _value: None) -> object:
         coroutine = self.coroutine
@@ -279,7 +298,8 @@ class _TaskBody(msgspec.Struct, eq=False):
         yielded = self.yielded
         self.yielded = None
         if yielded is None and self.handoff is not None:
-            return coroutine.send(None)  # the handoff has let the loop run a tick, which is all that it asks for
+            # The coroutine only wanted the loop to run one tick, which has happened during the handoff.
+            return coroutine.send(None)
         return yielded
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
@@ -347,11 +367,12 @@ class ResponseSender:
     """Sends the answers of one agent."""
 
     def __init__(self, agent_id: int, load: Callable[[], int], max_bytes: int) -> None:
-        """``load`` returns how busy the agent is, which its answers carry. An item has at most ``max_bytes``."""
+        """Create the sender. Each answer carries ``load()``, and a stream's item may have ``max_bytes``."""
         self._agent_id = agent_id
         self._max_bytes = max_bytes
         self._load = load
-        self._routes: dict[Outbox, dict[tuple[int, Encoding], Route]] = {}  # then by the requester
+        # For each outbox, the routes are cached by (requesting agent, encoding).
+        self._routes: dict[Outbox, dict[tuple[int, Encoding], Route]] = {}
         self._last_route: Route | None = None
 
     def answer(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
@@ -370,7 +391,8 @@ class ResponseSender:
         ):
             route = self._last_route = self._route(outbox, message.from_agent, encoding)
         if route.payloads is None:
-            route.ttl_ms = self._load()  # an answer has the load in place of a ttl (docs/spec/03, section 8)
+            # An answer has the agent's load in place of a TTL (docs/spec/03-data-plane.md, section 8).
+            route.ttl_ms = self._load()
         if outbox.closed is None:
             outbox.append_reply(route, message._number, result, message.priority)
 
@@ -393,13 +415,15 @@ class ResponseSender:
 
     def _route(self, outbox: Outbox, to_agent: int, encoding: Encoding) -> Route:
         routes = self._routes.get(outbox)
-        if routes is None:  # a closed link still has the frames that were not acknowledged, so it must not stay here
+        if routes is None:
+            # Drop closed links, which would otherwise keep their unacknowledged frames in memory.
             self._routes = {each: known for each, known in self._routes.items() if each.closed is None}
             routes = self._routes[outbox] = {}
         route = routes.get((to_agent, encoding))
         if route is None:
             if len(routes) >= MAX_ROUTES:
-                routes.clear()  # most are probably for agents that were closed
+                # Most routes are probably for agents that were closed.
+                routes.clear()
             route = routes[to_agent, encoding] = answer_route(outbox, REPLY, to_agent, self._agent_id)
             route.encoding = encoding
         return route
@@ -437,7 +461,8 @@ def check_no_answer(message: AgentMessage, result: object) -> None:
 def _why_not_run(result: object) -> str:
     """The error text for a result whose code, or a part of it, has not run; empty for any other."""
     if inspect.iscoroutine(result):
-        result.close()  # else Python warns as well that nobody has awaited it
+        # Otherwise Python would also warn that the coroutine was never awaited.
+        result.close()
         return f"the handler returned the coroutine {result.__qualname__} without awaiting it: write 'return await'"
     if inspect.isgenerator(result):
         return (
@@ -462,7 +487,8 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
             data = _checked(item, max_bytes)
             while not source.may_send:
                 await _credit(stream_state)
-            if message._is_cancelled:  # the generator has caught its cancellation, and continues
+            # The generator may have caught its cancellation, and continued.
+            if message._is_cancelled:
                 return
             source.sent(len(data))
             if outbox.budget > 0 and len(data) <= INLINE_BYTES:
@@ -537,7 +563,8 @@ class AgentFailures:
         self._clock = clock
         self._wall_ms = wall_ms
         self.count = 0
-        self.errors: dict[str, int] = {}  # the last different ones, oldest first, and when each came last
+        # Maps the most recent distinct errors to when each last occurred, oldest first.
+        self.errors: dict[str, int] = {}
 
     def raised(self, error_type: str, error_text: str) -> None:
         self._add(f"{error_type}: {error_text}"[:MAX_DETAIL_CHARS], 1)
@@ -582,6 +609,7 @@ class FailureReporter:
         self._tracing = tracing
 
     def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
+        """Report a handler's exception. One with which it rejects a request is only sent to the requester."""
         if self._tracing.is_on:
             self._tracing.failed(error)
         expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)

@@ -16,7 +16,8 @@ from msgspec import Struct
 from zmesh.errors import check
 
 PRIORITIES: Final = 4
-FAIRNESS_INTERVAL: Final = 8  # every eighth choice goes to a lower priority, as for durable batches
+# Every eighth choice goes to a lower priority, as for durable batches.
+FAIRNESS_INTERVAL: Final = 8
 
 T = TypeVar("T")
 
@@ -32,10 +33,11 @@ class PriorityQueue(Generic[T]):
 
     def __init__(self) -> None:
         self._queues: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
-        self.length = 0  # hot paths read it, because ``bool`` and ``len`` would call a method
-        self._last = 0  # the only priority with items at the last call of ``choose``
-        self._contests = 0
-        self._served = [0] * PRIORITIES  # by priority: ``_contests`` when it was last served as a lower one
+        self.length = 0  # Hot paths read this, because ``bool`` and ``len`` would call a method.
+        self._last = 0  # ``choose`` last found only items of this priority.
+        self._contests = 0  # Counts the choices between several priorities.
+        # For each priority, the value of ``_contests`` when it was last served ahead of a higher one.
+        self._served = [0] * PRIORITIES
 
     def __len__(self) -> int:
         return self.length
@@ -61,7 +63,8 @@ class PriorityQueue(Generic[T]):
     def choose(self) -> int:
         """The priority to serve now. Raises ``IndexError`` if the queue is empty."""
         if len(self._queues[self._last]) == self.length:
-            return self._last  # the usual case: all items have one priority
+            # Usually, all items have the same priority.
+            return self._last
         waiting = [priority for priority, queue in enumerate(self._queues) if queue]
         if len(waiting) == 1:
             self._last = waiting[0]
@@ -104,7 +107,8 @@ class PriorityQueue(Generic[T]):
     def discard(self, priority: int, item: T) -> None:
         """Remove an item of a priority, wherever it stands. Raises ``ValueError`` if it is not there."""
         queue = self._queues[priority]
-        if queue and queue[-1] is item:  # a full mailbox may drop its newest, for each message
+        # A full mailbox may drop its newest item for each message, so that case needs no search.
+        if queue and queue[-1] is item:
             queue.pop()
         else:
             queue.remove(item)
@@ -163,8 +167,8 @@ class FullMailbox(Generic[Waiter]):
     """The sender's half of backpressure: messages from one node to an agent whose mailbox is full wait here."""
 
     def __init__(self) -> None:
-        self.level = -1  # messages with a priority up to this wait
-        self._left = 0  # messages that the receiver still allows
+        self.level = -1  # Messages up to this priority must wait.
+        self._left = 0  # The receiver still allows this many messages.
         self._waiting: PriorityQueue[Waiter] = PriorityQueue()
 
     def update_allowance(self, priority: int, allowance: int) -> list[Waiter]:
@@ -199,7 +203,7 @@ class FullMailbox(Generic[Waiter]):
         return self._waiting.clear()
 
     def _release_senders(self) -> list[Waiter]:
-        gone = []
+        released = []
         while self._waiting:
             priority = self._waiting.choose() if self._left else self._passing()
             if priority is None:
@@ -209,12 +213,12 @@ class FullMailbox(Generic[Waiter]):
                 continue
             if priority <= self.level:
                 self._left -= 1
-            gone.append(who)
-        return gone
+            released.append(who)
+        return released
 
     def _passing(self) -> int | None:
         """The highest waiting priority that the receiver no longer holds back."""
-        urgent = (priority for priority in range(3, self.level, -1) if self._waiting.first(priority) is not None)
+        urgent = (priority for priority in range(CRITICAL, self.level, -1) if self._waiting.first(priority) is not None)
         return next(urgent, None)
 
 
@@ -233,8 +237,8 @@ class SenderAllowance(Struct, Generic[S], frozen=True):
 
 
 class _HeldSource(Struct):
-    level: int
-    granted: int  # messages that it may still send, as far as this node knows
+    level: int  # The sender holds back messages up to this priority.
+    granted: int  # The sender may still send this many, as far as this node knows.
 
 
 class MailboxBackpressure(Generic[S]):
@@ -256,10 +260,12 @@ class MailboxBackpressure(Generic[S]):
         self._limit_bytes = limit_bytes
         self.queued = 0
         self.queued_bytes = 0
-        self._urgent = self._urgent_bytes = 0  # the part with a priority above NORMAL
-        self._size = 1  # average size of the messages that waited when the last one came
+        # These count only the waiting messages with a priority above NORMAL.
+        self._urgent = self._urgent_bytes = 0
+        # The waiting messages had this average size when the last one arrived.
+        self._average_bytes = 1
         self._allot_at = limit // 2  # While more messages wait than this, ``allot_room`` has nothing to do.
-        # the senders that have been told to wait; others may read it, only this class changes it
+        # These senders have been told to wait. Other classes may read the dictionary, but must not change it.
         self.held: dict[S, _HeldSource] = {}
 
     @property
@@ -277,7 +283,7 @@ class MailboxBackpressure(Generic[S]):
         self.queued += count
         self.queued_bytes += size
         if size:
-            self._size = max(1, self.queued_bytes // self.queued)
+            self._average_bytes = max(1, self.queued_bytes // self.queued)
         if priority > NORMAL:
             self._urgent += count
             self._urgent_bytes += size
@@ -314,7 +320,9 @@ class MailboxBackpressure(Generic[S]):
 
     def passed(self, source: S, count: int) -> list[SenderAllowance[S]]:
         """Count ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
-        return [*self.arrived(source, count, 0), *self.departed(count, 0)] if source in self.held else []
+        if source not in self.held:
+            return []
+        return self.arrived(source, count, size=0) + self.departed(count, size=0)
 
     def free(self) -> list[SenderAllowance[S]]:
         """Release all senders: the mailbox is closed."""
@@ -332,7 +340,7 @@ class MailboxBackpressure(Generic[S]):
 
     def allot_room(self) -> list[SenderAllowance[S]]:
         """Divide the free room among the held senders. One that still has more than half of its part gets no update."""
-        room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._size)
+        room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._average_bytes)
         allotment = max(1, room // len(self.held))
         updates: list[SenderAllowance[S]] = []
         for source, held in list(self.held.items()):

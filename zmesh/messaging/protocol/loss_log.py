@@ -19,10 +19,14 @@ from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
 
-MAX_ENTRIES: Final = 10_000  # some 5 MiB
-MAX_SESSIONS: Final = 1_000  # sessions for which the loss log remembers where entries were replaced
-MAX_SUPERSEDED_LISTED: Final = 20  # such entries come all the time, and must not hide the others
-MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
+# A full log takes about 5 MiB.
+MAX_ENTRIES: Final = 10_000
+# The log remembers for this many sessions which of their entries were evicted.
+MAX_SESSIONS: Final = 1_000
+# Messages are superseded all the time, so only a few are listed. They must not hide the other losses.
+MAX_SUPERSEDED_LISTED: Final = 20
+# A detail is cut to this many characters, because a handler's error may be of any length.
+MAX_DETAIL: Final = 500
 
 
 @exported_from("zmesh")
@@ -90,7 +94,8 @@ class _Entry(Struct):
     loss: Loss
     prefix: str
     first: int
-    ids: tuple[str, ...]  # the ids under which ``find`` looks it up
+    # ``find`` looks the entry up by these ids.
+    ids: tuple[str, ...]
 
 
 class LossLog:
@@ -105,10 +110,13 @@ class LossLog:
         self._limit = limit
         self._entries: deque[_Entry] = deque()
         self._by_id: dict[str, _Entry] = {}
-        self._ranges: dict[str, deque[_Entry]] = {}  # entries of more than one message, by session
-        self._missing: dict[str, int] = {}  # by session: the number below which entries may have been replaced
+        # Maps a session to its entries of more than one message.
+        self._ranges: dict[str, deque[_Entry]] = {}
+        # Maps a session to the number below which its entries may have been evicted.
+        self._missing: dict[str, int] = {}
         self._superseded: deque[_Entry] = deque(maxlen=limit)
-        self._sessions: dict[str, tuple[int, int]] = {}  # how many entries each has, and a number above them all
+        # Maps a session to its count of entries, and to a message number above all of them.
+        self._sessions: dict[str, tuple[int, int]] = {}
         self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
 
     def add(self, loss: Loss, prefix: str, first: int, ids: Sequence[str] = ()) -> None:
@@ -131,7 +139,7 @@ class LossLog:
         if loss.count > 1:
             self._ranges[prefix].append(entry)
         if len(self._entries) > self._limit:
-            self._forget()
+            self._evict_oldest()
 
     def _add_superseded(self, new: _Entry) -> None:
         """Extend a recent entry, if these messages follow it."""
@@ -155,26 +163,24 @@ class LossLog:
         entry = self._by_id.get(f"{prefix}{number:x}") if prefix else None
         if entry is None and given_id:
             entry = self._by_id.get(given_id)
-        if entry is None:
-            entry = next(
-                (
-                    entry
-                    for entry in chain(self._ranges.get(prefix, ()), self._superseded if is_published else ())
-                    if entry.prefix == prefix and entry.first <= number < entry.first + entry.loss.count
-                ),
-                None,
-            )
-        return entry.loss if entry is not None else None
+        if entry is not None:
+            return entry.loss
+        superseded = self._superseded if is_published else ()
+        for entry in chain(self._ranges.get(prefix, ()), superseded):
+            if entry.prefix == prefix and entry.first <= number < entry.first + entry.loss.count:
+                return entry.loss
+        return None
 
     def is_clear_from(self, prefix: str, number: int) -> bool:
         """Whether it is sure that no message of the session was lost from this number on."""
-        return number >= self._sessions.get(prefix, (0, 0))[1] and not self.may_have_forgotten(prefix, number)
+        _, end = self._sessions.get(prefix, (0, 0))
+        return number >= end and not self.may_have_forgotten(prefix, number)
 
     def may_have_forgotten(self, prefix: str, number: int) -> bool:
         """Whether this message may have had an entry that was replaced."""
         return number < self._missing.get(prefix, 0)
 
-    def _forget(self) -> None:
+    def _evict_oldest(self) -> None:
         entry = self._entries.popleft()
         entries, end = self._sessions.pop(entry.prefix)
         if entries > 1:
@@ -184,7 +190,8 @@ class LossLog:
                 del self._by_id[key]
         if entry.loss.count > 1:
             ranges = self._ranges[entry.prefix]
-            ranges.popleft()  # the ranges are in the order of the entries
+            # The ranges are in the same order as the entries, so this one is the first.
+            ranges.popleft()
             if not ranges:
                 del self._ranges[entry.prefix]
         missing = max(self._missing.pop(entry.prefix, 0), entry.first + entry.loss.count)

@@ -27,13 +27,14 @@ class StreamSink:
     """
 
     def __init__(self, window_items: int, window_bytes: int) -> None:
-        """Both windows must be at least 1."""
-        self.offset = 0  # items received, in all attempts: the next attempt begins there
-        self.taken_items = 0  # by the consumer
+        """Create a sink. Both windows must be at least 1."""
+        self.offset = 0  # This many items have arrived in all attempts, so the next attempt begins there.
+        self.taken_items = 0
         self._window_items = window_items
         self._window_bytes = window_bytes
         self._held_items = self._held_bytes = 0
-        self._received_items = self._received_bytes = 0  # in this attempt
+        # Credit applies to one attempt, so these two counters restart with each.
+        self._received_items = self._received_bytes = 0
         self._granted = StreamCredit(0, 0)
 
     @property
@@ -43,7 +44,7 @@ class StreamSink:
 
     @property
     def held_bytes(self) -> int:
-        """The size of these items."""
+        """The size of the items received and not taken yet."""
         return self._held_bytes
 
     def begin(self) -> StreamCredit:
@@ -71,10 +72,9 @@ class StreamSink:
         self._held_items -= 1
         self._held_bytes -= size
         possible = self._possible()
-        granted = self._granted
-        if (possible.items - granted.items) * 2 < self._window_items and (
-            possible.size - granted.size
-        ) * 2 < self._window_bytes:
+        more_items = possible.items - self._granted.items
+        more_bytes = possible.size - self._granted.size
+        if 2 * more_items < self._window_items and 2 * more_bytes < self._window_bytes:
             return None
         self._granted = possible
         return possible

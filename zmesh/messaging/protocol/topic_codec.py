@@ -17,13 +17,16 @@ from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import RetainedRecord, TraceHeaders
 
-# in the ``message_type`` of a UNICAST record group
+# The ``message_type`` of a UNICAST record group has one of these two values.
 HEADER = 0
 BODY = 1
-MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
-MAX_IN_ROUND: Final = 1024  # messages
+# A ``RoundRequest`` has at most this many subjects. With the longest names and keys, they fill half a frame.
+MAX_ASKED: Final = 64
+# A ``ConflatedRound`` has at most this many messages.
+MAX_IN_ROUND: Final = 1024
 MAX_OBSERVED: Final = 1000  # An observer has as many groups as a node can have patterns.
-MAX_CATCH_UP_ENTRIES: Final = 64  # in one request or reply: with the longest names, less than ``INLINE_BYTES``
+# With this many entries and the longest names, a catch-up message still stays below ``INLINE_BYTES``.
+MAX_CATCH_UP_ENTRIES: Final = 64
 MAX_DESCRIPTION_LENGTH: Final = 400  # A subscriber's description has its function's name and its topic.
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -34,7 +37,8 @@ _Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
 _Group = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
 _Key = Annotated[str, Meta(max_length=255)]
 
-Subject = tuple[_Group, _AgentId, _Key]  # group, publishing agent and key: a newer message replaces one with the same
+# A subject is (group, publishing agent, key). A message replaces the previous one with the same subject.
+Subject = tuple[_Group, _AgentId, _Key]
 
 
 class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -43,7 +47,8 @@ class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
     Without a ``head``, the body is a retained page, or a whole published frame.
     """
 
-    head: bytes  # the topic and the frame, with an empty payload
+    # The topic and the encoded frame, with an empty payload.
+    head: bytes
 
 
 class LatestMessage(Struct, array_like=True, frozen=True, gc=False):
@@ -61,9 +66,10 @@ class LatestMessage(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """The messages that have waited for a subscription. A body is the payload of the only one.
+    """The newest messages that have accumulated for a subscription with ``newest=True``, sent as one *round*.
 
-    In the answer to a question, ``covered`` is how many of its subjects have no newer message than those sent.
+    If there is a body, it is the payload of the only message. In the answer to a ``RoundRequest`` with subjects,
+    ``covered`` is how many of those have no newer message than the ones sent.
     """
 
     topic: _Topic
@@ -95,7 +101,8 @@ class ObserveRequest(Struct, array_like=True, frozen=True, tag=4):
     observer: _Key
     groups: Annotated[list[_Group], Meta(max_length=MAX_OBSERVED)]
     last: _Number = 0
-    since_us: _Timestamp | None = None  # the observer began earlier, at this time of the publisher's clock
+    # If set, the observer began earlier, at this time of the publisher's clock.
+    since_us: _Timestamp | None = None
 
 
 class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
@@ -167,7 +174,8 @@ class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
 
     group: _Group
     queue: _Group
-    version: _Number = 0  # of the record that lists the member; 0 from nodes before 0.8
+    # The version of the node's record that lists the member. Nodes before 0.8 omit it.
+    version: _Number = 0
 
 
 class ThrottleRequest(Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -229,7 +237,7 @@ class WaitReport(Struct, array_like=True, frozen=True, tag=18):
 
 
 def decode_retained_record(data: bytes) -> RetainedRecord:
-    """Raises only ``ProtocolViolation``."""
+    """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
         return msgspec.msgpack.decode(data, type=RetainedRecord)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

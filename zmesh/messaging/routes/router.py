@@ -67,17 +67,21 @@ class Destination(Target):
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
         self.incarnation = incarnation
-        self.limit = 0  # the agent's concurrency limit, or 0 if it grants no slots
-        self.loaded_at = -inf  # when ``load`` was set
-        self.report: Loads = ()  # the last load report that was read from the agent's node
-        self.outbox: Outbox | None = None  # cached until the mesh changes
-        self.sent: deque[tuple[Outbox, int, int]] = deque()  # unacknowledged batches: (outbox, last number, count)
+        self.limit = 0  # The agent has this concurrency limit. With 0, it grants no slots.
+        self.loaded_at = -inf  # ``load`` was set at this time.
+        self.report: Loads = ()  # This load report of the agent's node was read last.
+        self.outbox: Outbox | None = None  # The link is cached until the mesh changes.
+        # Each unacknowledged batch has an entry: (outbox, number of its last record, count of messages).
+        self.sent: deque[tuple[Outbox, int, int]] = deque()
 
     def settle(self) -> None:
         """Subtract the messages that are acknowledged by now from the outstanding ones."""
-        sent = self.sent
-        while sent and (sent[0][0].is_acknowledged(sent[0][1]) or sent[0][0].closed is not None):
-            self.outstanding -= sent.popleft()[2]
+        while self.sent:
+            outbox, last, count = self.sent[0]
+            if not outbox.is_acknowledged(last) and outbox.closed is None:
+                return
+            self.sent.popleft()
+            self.outstanding -= count
 
 
 class _Pool:
@@ -115,11 +119,13 @@ class Router:
         self._access = runtime.access
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
         self._rng = Random(f"{runtime.node_id} {runtime.incarnation}")
-        self._pools: dict[str | tuple[str, str], _Pool] = {}  # keyed by capability, or by (group, queue)
-        self._named_pools: dict[tuple[str, str], _Pool] = {}  # keyed by (capability, name of a node or machine)
+        # The key is a capability, or (group, queue).
+        self._pools: dict[str | tuple[str, str], _Pool] = {}
+        # The key is (capability, name of a node or machine).
+        self._named_pools: dict[tuple[str, str], _Pool] = {}
         self._destinations: dict[tuple[int, str], Destination] = {}
-        self._sending: dict[Destination, None] = {}  # the destinations with unacknowledged messages
-        self._broken: dict[Destination, None] = {}  # the destinations whose circuit breaker is open or half-open
+        self._sending: dict[Destination, None] = {}  # These destinations have unacknowledged messages.
+        self._broken: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
         self.slow_peers = SlowPeerDetector(runtime, links)
         self._timers = runtime.timers
         runtime.timers.add(self._check_slow_peers)
@@ -157,7 +163,8 @@ class Router:
         if choice in LOAD_AWARE:
             self._catch_up(choice)
         is_usual = capability.key == "" and capability.choice in UNKEYED
-        return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
+        key = "" if is_usual else _key(capability, from_agent)
+        return pool.chooser.choose(candidates, choice, key)
 
     def candidates(self, capability: str, node: str | None = None) -> Sequence[Destination]:
         """The agents that ``choose`` chooses among. Raises ``UnknownAgent``."""
@@ -172,8 +179,9 @@ class Router:
         """A destination's pool and candidates, if the pool of the whole mesh is outdated or does not apply."""
         if node is not None:
             return self._named_pool(capability, node)
-        found = self._found(self._allowed(capability, self._registry.capable(checked_capability(capability))))
-        pool = self._pool(capability)  # only a capability that some agent has gets a pool
+        found = self._destinations_of(self._allowed(capability, self._registry.capable(checked_capability(capability))))
+        # Create the pool only now, so that an unknown capability, which has raised above, leaves none behind.
+        pool = self._pool(capability)
         pool.candidates = found
         return pool, found
 
@@ -186,7 +194,7 @@ class Router:
             agents = (self._registry.agents_of(node_id)[agent_id] for agent_id, node_id, _ in capable)
             if any(ACTOR_KEY in agent.metadata for agent in agents):
                 raise UsageError(f"{capability} belongs to an actor, whose key decides where it runs: name no node")
-            pool.candidates = self._found(self._allowed(capability, capable))
+            pool.candidates = self._destinations_of(self._allowed(capability, capable))
             self._named_pools[capability, node] = pool
         return pool, pool.candidates
 
@@ -210,20 +218,23 @@ class Router:
             self._timers.wake(TimerGroup.MESSAGES)
         if self._sending:
             self.settle()
+        group, queue_name = queue
         pool = self._pools.get(queue) or self._pool(queue)
         if pool.candidates is None:
-            members = self._registry.members(queue)
-            may_hear = self._access.may
-            pool.candidates = self._found(one for one in members if may_hear(one[1], Act.SUBSCRIBE, queue[0], one[0]))
+            pool.candidates = self._destinations_of(
+                (agent_id, node_id, weight)
+                for agent_id, node_id, weight in self._registry.members(queue)
+                if self._access.may(node_id, Act.SUBSCRIBE, group, agent_id)
+            )
         left = pool.candidates
         publisher = self._destinations.get((from_agent, self._runtime.node_id))
         if excluding or (publisher is not None and publisher in left):
             left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
-            raise UnknownAgent(f"the queue group {queue[1]!r} of group {queue[0]!r} has no subscribers left")
-        return pool.chooser.choose(
-            self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
-        )
+            raise UnknownAgent(f"the queue group {queue_name!r} of group {group!r} has no subscribers left")
+        if self.slow_peers.nodes:
+            left = self._punctual(pool, left)
+        return pool.chooser.choose(left, Choice.LEAST_OUTSTANDING)
 
     def outstanding_in(self, queue: tuple[str, str]) -> int:
         """Count this node's unfinished messages at the members that the last ``choose_member`` has considered."""
@@ -236,11 +247,16 @@ class Router:
 
     def _allowed(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
         """Those of a capability's agents whose nodes may offer it. Raises ``UnknownAgent``."""
-        offered = [one for one in found if self._access.may_offer(one[1], capability)]
+        offered = [
+            (agent_id, node_id, weight)
+            for agent_id, node_id, weight in found
+            if self._access.may_offer(node_id, capability)
+        ]
         if not offered:
+            _, first_node, _ = found[0]
             raise UnknownAgent(
                 f"no active agent has the capability {capability!r} on a node that the policy allows to serve it: "
-                + self._access.explain(found[0][1], Act.OFFER, capability)
+                + self._access.explain(first_node, Act.OFFER, capability)
             )
         return offered
 
@@ -259,7 +275,8 @@ class Router:
                     return other, open_outbox
                 full.append(other)
         except UnknownAgent:
-            return chosen, outbox  # all are full, so wait for the first
+            # All agents are full, so the caller waits for the first choice.
+            return chosen, outbox
 
     async def wait_for_room(self, capability: Capability, from_agent: int, size: int) -> bool:
         """Wait until the link to one of the candidates has credit. Returns False if all their mailboxes are full."""
@@ -285,11 +302,10 @@ class Router:
         outbox = destination.outbox
         if outbox is None or outbox.closed is not None:
             node_id = destination.node_id
-            is_here = node_id == self._runtime.node_id
-            links = self._links
-            outbox = (
-                self._local if is_here else links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
-            )
+            if node_id == self._runtime.node_id:
+                outbox = self._local
+            else:
+                outbox = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
             destination.outbox = outbox
         return outbox
 
@@ -299,7 +315,8 @@ class Router:
             pool = self._pools[name] = _Pool(self._rng)
         return pool
 
-    def _found(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
+    def _destinations_of(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
+        """Return the ``Destination`` of each (agent id, node, weight) from the registry, with its fields updated."""
         found = []
         for agent_id, node_id, weight in listed:
             incarnation = self._registry.incarnation_of(node_id)
@@ -310,6 +327,7 @@ class Router:
             known.weight = weight
             known.distance = self._registry.distance_to(node_id)
             limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
+            # The string comes from another node, so its length is limited before it is parsed.
             known.limit = int(limit[:9]) if limit.isdecimal() else 0
             found.append(known)
         return found
@@ -367,6 +385,7 @@ class Router:
             )
 
     def _catch_up(self, choice: Choice) -> None:
+        """Bring the numbers up to date by which a load-aware strategy chooses."""
         if self._sending:
             self.settle()
         if choice == Choice.POWER_OF_TWO:
@@ -442,7 +461,8 @@ class Router:
 def has_room(outbox: Outbox, agent_id: int) -> bool:
     """Whether the link has credit, and the agent's mailbox is not full."""
     if outbox.budget <= 0 and outbox.closed is None:
-        outbox.flush()  # perhaps only the frame is full, and there is credit
+        # Perhaps only the frame is full, and there is still credit.
+        outbox.flush()
     return outbox.budget > 0 and agent_id not in outbox.full_mailboxes
 
 

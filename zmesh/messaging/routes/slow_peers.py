@@ -11,13 +11,14 @@ from math import inf
 from typing import Final
 
 from zmesh.base.process.timers import TICK_S
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
 from zmesh.messaging.runtime import NodeRuntime
 
-LONGEST_STEP_S: Final = 2 * TICK_S  # if this node was stalled, acknowledgements may wait unread in its sockets
+# One check adds at most this to a peer's delay. If this node was stalled, the acknowledgements may only be unread.
+LONGEST_STEP_S: Final = 2 * TICK_S
 # A node is never late before ``least_wait_s`` divided by this. That gives a second to machines known to stall.
 MIN_WAIT_DIVISOR: Final = 30
 # Each watcher adds this much to the interval between notifications, so that thousands cannot keep the loop busy.
@@ -30,8 +31,8 @@ class SlowPeerDetector:
     """Tracks which peers are late, and notifies the requests that could fail over to another node."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
-        self.nodes: dict[str, None] = {}  # the nodes that are late now
-        self.watchers: dict[Callable[[], None], None] = {}  # callbacks that run repeatedly while any node is late
+        self.nodes: dict[str, None] = {}  # These nodes are late now.
+        self.watchers: dict[Callable[[], None], None] = {}  # These are called repeatedly while any node is late.
         self._links = links
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
         self._timers: dict[Outbox, AckTimer] = {}
@@ -55,7 +56,8 @@ class SlowPeerDetector:
         for link in self._links.awake():
             timer = self._timers[link] = before.get(link) or AckTimer(self._min_s)
             sending = link.sending
-            timer.advance(now, step_s, sending.acked, sending.held[0].committed_at if sending.held else None)
+            oldest_sent_at = sending.held[0].committed_at if sending.held else None
+            timer.advance(now, step_s, sending.acked, oldest_sent_at)
             if timer.waited_s >= timer.late_after_s:
                 nodes[link.node_id] = None
             elif self.watchers and timer.idle_s >= self._min_s:
@@ -79,4 +81,4 @@ def _owes_answers(link: Link) -> bool:
 def _probe(link: Link) -> None:
     """Give a node that owes answers something to acknowledge: it may have stopped after it got the requests."""
     if link.closed is None and _owes_answers(link):
-        link.request_outcome(0)  # no record has this number
+        link.request_outcome(NO_RECORD)

@@ -16,8 +16,10 @@ from zmesh.messaging.pending_requests import is_callers_error
 from zmesh.messaging.protocol.balancing import AskAgent, AttemptOutcome, FinishRequest, PlanEffect, RequestPlan
 from zmesh.messaging.routes.router import Destination, Router
 
-AskOne = Callable[[Destination, float], Coroutine[Any, Any, AgentMessage]]  # with the seconds that are left
-Choose = Callable[[Sequence[Destination]], Destination]  # given the agents that were tried, returns another
+# Sends the request to one agent, with a timeout in seconds.
+AskOne = Callable[[Destination, float], Coroutine[Any, Any, AgentMessage]]
+# Gets the agents to exclude, and returns another one.
+Choose = Callable[[Sequence[Destination]], Destination]
 
 
 class HedgedRequest:
@@ -37,15 +39,19 @@ class HedgedRequest:
         self._choose = choose
         self._ask = ask
         self._deadline = deadline
-        self._context = copy_context()  # of the caller: its deadline and its span
+        # Further attempts inherit the caller's deadline and tracing span through this context.
+        self._context = copy_context()
         self._tried: list[Destination] = []
-        self._open: dict[int, tuple[Outbox, int]] = {}  # by attempt: its link, and the least number of its record
+        # Maps each open attempt to its link, and to the lowest number that its record can have.
+        self._open: dict[int, tuple[Outbox, int]] = {}
         self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
         self._hedges: dict[int, None] = {}
         self._ends: dict[int, AgentMessage | BaseException] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._decisive: int | None = None  # the attempt whose end is that of the request
-        self._waiting: asyncio.Future[Any] | None = None  # the caller's task during the first attempt; then a future
+        # The outcome of this attempt is that of the whole request.
+        self._decisive: int | None = None
+        # ``_decide`` wakes the caller through this: its task during the first attempt, and a future afterwards.
+        self._waiting: asyncio.Future[Any] | None = None
 
     async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
@@ -67,7 +73,8 @@ class HedgedRequest:
             except (NetworkError, asyncio.CancelledError) as error:
                 end = error
             self._waiting = None
-            if self._decisive is not None:  # ``_decide`` has cancelled the caller
+            if self._decisive is not None:
+                # ``_decide`` has cancelled the caller. Undo that, but pass on any other cancellation.
                 if caller.uncancel() > cancellations:
                     raise asyncio.CancelledError
             elif isinstance(end, AgentMessage):
@@ -86,7 +93,8 @@ class HedgedRequest:
             if self._timer is not None:
                 self._timer.cancel()
             while self._tasks:
-                self._tasks.popitem()[1].cancel()
+                _, task = self._tasks.popitem()
+                task.cancel()
 
     def _check_late(self) -> None:
         """Ask one more agent if the nodes of all that have the request are late."""
@@ -94,7 +102,8 @@ class HedgedRequest:
         if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
             return
         failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
-        if failed:  # that is an answer too, and no better one is in sight
+        if failed:
+            # A handler's error is an answer too, and no better one is expected soon.
             self._decide(failed[0])
         else:
             self._perform(self._plan.all_late(self._clock()))
@@ -108,7 +117,9 @@ class HedgedRequest:
         self._perform(self._plan.ended(self._clock(), attempt, _outcome(end)))
 
     def _task_ended(self, attempt: int, task: asyncio.Task[AgentMessage]) -> None:
-        end = asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+        end: AgentMessage | BaseException = asyncio.CancelledError()
+        if not task.cancelled():
+            end = task.exception() or task.result()
         if self._tasks.pop(attempt, None) is not None and self._decisive is None:
             self._ended(attempt, end)
 
@@ -125,8 +136,11 @@ class HedgedRequest:
     def _begin(self, attempt: int) -> None:
         router = self._router
         late = [tried.node_id for tried in self._tried if tried.node_id in router.slow_peers.nodes]
+        excluded = self._tried
+        if late and self._open:
+            excluded = self._tried + router.on_nodes(late)
         try:
-            destination = self._choose(self._tried + router.on_nodes(late) if late and self._open else self._tried)
+            destination = self._choose(excluded)
         except NetworkError:
             self._perform(self._plan.nobody_left(attempt))
             return
@@ -156,7 +170,8 @@ class HedgedRequest:
     def _decide(self, attempt: int) -> None:
         self._decisive = attempt
         waiting = self._waiting
-        if 0 in self._open and waiting is not None:
+        is_in_first_attempt = 0 in self._open
+        if is_in_first_attempt and waiting is not None:
             waiting.cancel()
         elif waiting is not None and not waiting.done():
             waiting.set_result(None)

@@ -24,23 +24,30 @@ from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.registry.registry import Registry
 
-ASK_ALL_S: Final = 0.01  # a request asks one agent at first, so that an idle pool reserves no slots in vain
-ASK_AGAIN_S: Final = 1.0  # an agent forgets a caller that was frozen, or whose session it has lost
-TIMER_STEP_S: Final = 0.001  # a timer of uvloop may be this early
+# For this long, a request asks only one agent, so that an idle pool reserves no slots in vain.
+ASK_ALL_S: Final = 0.01
+# Slots are requested again at this interval, because an agent forgets a caller that was frozen or disconnected.
+ASK_AGAIN_S: Final = 1.0
+# A timer of uvloop may fire this much too early.
+TIMER_STEP_S: Final = 0.001
 # With the other choices, or the name of a node, the caller has said which agent it wants, so the request waits there.
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
-# In the tasks of ``map``, which queues many requests on purpose: the timeout restarts whenever the queue moves.
+# ``map`` queues many requests on purpose. It sets this, so that their timeouts restart whenever the queue moves.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)
 NO_SLOT: Final = (
     "no worker had a free concurrency slot, so the call did not run. Start more workers, or raise their concurrency "
     "or the timeout"
 )
 
-_Key = tuple[int, str, int]  # the caller, and the node and the id of the agent that it asks
+# An ``_Ask`` is identified by (calling agent, worker's node, worker's agent).
+_Key = tuple[int, str, int]
 
 
 class _Waiter(NamedTuple):
-    rank: tuple[int, int]  # the negative priority, and a number that grows
+    """A waiting request. Waiters sort by their first two fields: the highest priority first, and then the oldest."""
+
+    negated_priority: int
+    number: int
     since: float
     excluding: Collection[Destination]
     grant: asyncio.Future[Destination]
@@ -52,11 +59,11 @@ class _WaitQueue:
     def __init__(self, from_agent: int, capability: str, now: float) -> None:
         self.from_agent = from_agent
         self.capability = capability
-        self.waiters: list[_Waiter] = []  # by rank
-        self.moved_at = now  # when a request last got a slot
+        self.waiters: list[_Waiter] = []  # The list is sorted.
+        self.moved_at = now  # A request last got a slot at this time.
         self.asks: dict[Destination, _Ask] = {}
         self.candidates: Collection[Destination] = ()
-        self.is_due = False  # it is reconciled in the next tick of the loop
+        self.is_due = False  # ``_reconcile`` is scheduled for this queue.
 
     def remove(self, waiter: _Waiter) -> None:
         at = bisect_left(self.waiters, waiter)
@@ -80,8 +87,8 @@ class _WaitQueue:
             if slots == max_slots:
                 break
             if destination not in waiter.excluding:
-                slots = slots + 1
-                priority = max(priority, -waiter.rank[0])
+                slots += 1
+                priority = max(priority, -waiter.negated_priority)
         return slots, priority
 
 
@@ -93,8 +100,9 @@ class _Ask:
     def __init__(self, queue: _WaitQueue, destination: Destination) -> None:
         self.queue = queue
         self.destination = destination
-        self.slots = self.priority = 0  # that the agent still owes
-        self.unused = 0  # granted slots to give back
+        self.slots = 0  # The agent still owes this many slots.
+        self.priority = 0
+        self.unused = 0  # This many granted slots must be given back.
         self.sent_at = 0.0
 
 
@@ -114,7 +122,8 @@ class SlotRequester:
         self._asks: dict[_Key, _Ask] = {}
         self._has_left = False
         self._numbers = count()
-        self._rotation = count()  # so that idle agents get requests in turn
+        # The first choice rotates, so that idle agents get requests in turn.
+        self._rotation = count()
         plane.dispatcher.register_control(SlotGrant, self._receive_grant)
         plane.runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
@@ -131,7 +140,7 @@ class SlotRequester:
         if queue is None:
             queue = self._queues[from_agent, to.name] = _WaitQueue(from_agent, to.name, clock())
             runtime.timers.wake()
-        waiter = _Waiter((-int(priority), next(self._numbers)), clock(), tuple(excluding), runtime.loop.create_future())
+        waiter = _Waiter(-int(priority), next(self._numbers), clock(), tuple(excluding), runtime.loop.create_future())
         insort(queue.waiters, waiter)
         self._reconcile_soon(queue)
         timer: asyncio.TimerHandle | None = None
@@ -141,7 +150,10 @@ class SlotRequester:
 
         def left() -> float:
             began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
-            return min(began + timeout_s, inf if inherited is None else inherited) - clock()
+            deadline = began + timeout_s
+            if inherited is not None:
+                deadline = min(deadline, inherited)
+            return deadline - clock()
 
         def check_time() -> None:
             nonlocal timer
@@ -174,18 +186,20 @@ class SlotRequester:
             ask.unused += 1
             self._reconcile_soon(ask.queue)
         elif destination.limit:
-            self._send(destination, SlotRequest(destination.agent_id, from_agent, 0, 0, 1))
+            self._send(destination, SlotRequest(destination.agent_id, from_agent, slots=0, priority=0, unused=1))
 
     def fail(self, error: NetworkError, from_agent: int | None = None) -> None:
         """End the waiting requests of an agent that is closed, or those of all because the node leaves."""
-        self._has_left |= from_agent is None
+        if from_agent is None:
+            self._has_left = True
         for queue in self._queues.values():
             if from_agent in (None, queue.from_agent):
                 _fail(queue.waiters, error)
 
     def _receive_grant(self, outbox: Outbox, control: SlotGrant) -> None:
         ask = self._asks.get((control.to_agent, outbox.origin.node_id, control.agent))
-        if ask is None:  # not at once: within a node, the agent is still granting its slots
+        if ask is None:
+            # Refuse in the next tick, because an agent on this node would still be in the middle of granting.
             self._runtime.loop.call_soon(self._refuse_grant, outbox, control)
             return
         queue = ask.queue
@@ -198,10 +212,11 @@ class SlotRequester:
         if (control.to_agent, outbox.origin.node_id, control.agent) in self._asks:
             self._receive_grant(outbox, control)
         elif outbox.closed is None:
-            outbox.send_control(SlotRequest(control.agent, control.to_agent, 0, 0, 1))
+            outbox.send_control(SlotRequest(control.agent, control.to_agent, slots=0, priority=0, unused=1))
 
     def _handle_timeout(self, now: float) -> float:
-        for queue in self._queues.values():  # agents come and go
+        # Workers may have appeared or gone since the last check.
+        for queue in self._queues.values():
             self._reconcile_soon(queue)
         return now if self._queues else inf
 
@@ -218,12 +233,15 @@ class SlotRequester:
         queue.candidates = dict.fromkeys(candidates)
         is_overdue = bool(queue.waiters) and now - min(queue.waiters[0].since, queue.waiters[-1].since) >= ASK_ALL_S
         if is_overdue:
-            unlimited = [each for each in candidates if not each.limit]  # these always have room
+            # Agents without a concurrency limit always have room.
+            unlimited = [each for each in candidates if not each.limit]
             while unlimited and queue.give(unlimited[next(self._rotation) % len(unlimited)], now):
                 pass
-        quotas = self._quotas([each for each in candidates if each.limit], inf if is_overdue else len(queue.waiters))
+        requests = inf if is_overdue else len(queue.waiters)
+        quotas = self._quotas([each for each in candidates if each.limit], requests)
         for destination in dict.fromkeys((*queue.asks, *quotas)):
-            self._ask(queue, destination, *queue.demand_for(destination, quotas.get(destination, 0)), now)
+            slots, priority = queue.demand_for(destination, quotas.get(destination, 0))
+            self._ask(queue, destination, slots, priority, now)
         if not queue.waiters and self._queues.get((queue.from_agent, queue.capability)) is queue:
             del self._queues[queue.from_agent, queue.capability]
 
@@ -236,7 +254,8 @@ class SlotRequester:
             if not (isinstance(error, UnknownAgent) and any(agent.healthy for agent in silent)):
                 _fail(queue.waiters, error)
             return ()
-        last = queue.waiters[-1]  # one that has been sent before is rare, and has queued again
+        # Only a request that is being retried excludes agents. It has queued again, so it is usually the last.
+        last = queue.waiters[-1]
         if last.excluding and all(each in last.excluding for each in candidates):
             _fail(
                 [last],
@@ -252,10 +271,15 @@ class SlotRequester:
             return {each: each.limit for each in candidates}
         first = next(self._rotation) % len(candidates)
         order = sorted(candidates[first:] + candidates[:first], key=lambda each: each.outstanding / each.limit)
-        even, more = divmod(int(requests), len(order))
-        return {each: min(each.limit, even + 1 if at < more else even) for at, each in enumerate(order)}
+        share, remainder = divmod(int(requests), len(order))
+        quotas = {}
+        for index, destination in enumerate(order):
+            wanted = share + 1 if index < remainder else share
+            quotas[destination] = min(destination.limit, wanted)
+        return quotas
 
     def _ask(self, queue: _WaitQueue, destination: Destination, slots: int, priority: int, now: float) -> None:
+        """Tell an agent how many slots the queue wants, if that has changed or is due to be repeated."""
         key = queue.from_agent, destination.node_id, destination.agent_id
         ask = queue.asks.get(destination)
         if ask is None:

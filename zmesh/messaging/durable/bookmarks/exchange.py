@@ -28,6 +28,9 @@ REQUESTS: Final = 5  # A node that has answered none of this many requests is gi
 class BookmarkExchange:
     """Both sides of the requests about bookmarks.
 
+    A *bookmark* says how far an ephemeral node has handled one sender's messages. Before it stops, the node leaves its
+    bookmarks on a few permanent nodes, the *trustees*. A sender that was down then knows what it need not resend.
+
     A trustee answers from its table. An ephemeral node answers from its inbox, because its agent's id may move to
     another node while it still runs.
     """
@@ -48,10 +51,11 @@ class BookmarkExchange:
         self._journal_id = inbox.table.journal.journal_id
         self._table = BookmarkTable(inbox.table.journal)
         self._request_ids = count()
-        self._answers: dict[tuple[str, int], asyncio.Future[list[Bookmark]]] = {}  # by node and request id
+        # The key is (node, request id).
+        self._answers: dict[tuple[str, int], asyncio.Future[list[Bookmark]]] = {}
 
     def _trustees(self) -> list[str]:
-        """All nodes make the same choice. A machine's own node is more likely to stay up than its other nodes."""
+        """Choose the trustees, in the same way on every node. Those that are likely to stay up come first."""
 
         def rank(record: NodeRecord) -> tuple[bool, bool, str]:
             return record.voter_preference != VoterPreference.STAYS, "/" in record.node_id, record.node_id
@@ -86,7 +90,7 @@ class BookmarkExchange:
         return max(found, key=attrgetter("ended"), default=None)
 
     async def _request(self, node_id: str, action: BookmarkAction, bookmarks: list[Bookmark]) -> list[Bookmark]:
-        """Returns the bookmarks of the answer, or none if the node is down or does not answer."""
+        """Send a request, and return the bookmarks of the answer. There are none if the node does not answer."""
         request = BookmarkMessage(action, next(self._request_ids), bookmarks)
         answer: asyncio.Future[list[Bookmark]] = self._runtime.loop.create_future()
         self._answers[node_id, request.request_id] = answer
@@ -119,7 +123,7 @@ class BookmarkExchange:
             self._acks.send_bookmarks(node_id, self._journal_id, answer)
 
     async def _store(self, node_id: str, bookmarks: Iterable[Bookmark]) -> None:
-        """A node may speak only for itself, because a false bookmark would delete messages."""
+        """Store a node's own bookmarks. It may not speak for others, because a false bookmark deletes messages."""
         if self._locator.keeps_copies(self._runtime.node_id, node_id):
             await self._table.store([each for each in bookmarks if each.node_id == node_id])
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from msgspec import msgpack
@@ -43,15 +43,25 @@ logger = logging.getLogger("zmesh.topics")
 
 KEEPER_MACHINES: Final = 3
 KEEPERS_PER_MACHINE: Final = 2  # With a second one, the machine has a copy while either process is being replaced.
-FORWARD_S: Final = 2.0  # how long a keeper waits for its listeners to receive a change
-ANSWER_S: Final = 2 * FORWARD_S  # how long a node waits for a keeper that is up
-CHECK_S: Final = 0.25  # the minimum interval between checks of the keepers, and of this node's own groups
+# A keeper waits this long for its listeners to receive a change.
+FORWARD_S: Final = 2.0
+# A node waits this long for the answer of a keeper that is up.
+ANSWER_S: Final = 2 * FORWARD_S
+# The keepers, and this node's own groups, are checked at most this often.
+CHECK_S: Final = 0.25
 # Without a directory, a node counts the machines at most once per this time per member, because that scans them all.
 COUNT_S_PER_MEMBER: Final = 0.05
-RETRY_S: Final = 5.0  # the interval between attempts to store records
-POLL_S: Final = 2.0  # the interval at which a node that is cut off asks the keepers whether they have a quorum
+# If records cannot be stored, that is retried at this interval.
+RETRY_S: Final = 5.0
+# At this interval, a node that is cut off asks the keepers whether they have a quorum.
+POLL_S: Final = 2.0
 # A group that is presumed replaced gets this long to start again. Subscribers of one program start within that time.
 PRESUMED_S: Final = 5.0
+
+
+class _FollowedKeeper(NamedTuple):
+    incarnation: int
+    first_exchange: asyncio.Task[None]
 
 
 class GroupDirectory:
@@ -76,7 +86,10 @@ class GroupDirectory:
         absence_s: float,
         announce_copy: Callable[[], None] | None,
     ) -> None:
-        """``announce_copy`` sets ``has_durable_groups`` in this node's record. It is None for a node without a disk."""
+        """Create an empty directory.
+
+        ``announce_copy`` sets ``has_durable_groups`` in this node's record. It is None for a node without a disk.
+        """
         self.table = GroupTable(int(absence_s * 1000), self.is_served, plane.runtime.clock_steps.skipped_ms)
         self._runtime = plane.runtime
         self._own = plane.runtime.node_id
@@ -95,15 +108,19 @@ class GroupDirectory:
         # A node that knows no keepers cannot tell whether the mesh that it sees is whole, until it has asked some.
         self._is_informed = self._quorum.was_informed
         self._keepers: list[str] = []
-        self._chosen_at = -1  # the version of the member table from which the keepers were chosen
-        # Maps each followed node to its incarnation, and to the task of the first exchange with it.
-        self._followed: dict[str, tuple[int, asyncio.Task[None]]] = {}
-        self._answers: dict[str, bool | None] = {}  # ``has_quorum`` of the followed nodes whose directory has arrived
-        self._listeners: dict[str, int] = {}  # the incarnation of each node that gets all changes from this one
+        self._chosen_at = -1  # The keepers were chosen from this version of the member table.
+        self._followed: dict[str, _FollowedKeeper] = {}
+        # Maps each followed node whose directory has arrived to whether it has a quorum. None means unknown.
+        self._answers: dict[str, bool | None] = {}
+        # These nodes get all changes from this one. The values are their incarnations.
+        self._listeners: dict[str, int] = {}
         self._unsaved: dict[Key, None] = {}
-        self._settling: asyncio.Task[None] | None = None  # ends when all changes so far are stored and passed on
-        self._members: dict[int, Key] = {}  # the agents of this node that serve groups
-        self._unserved_since: dict[Key, float] = {}  # for the predecessors of those groups
+        # This task ends when all changes so far are stored and passed on.
+        self._settling: asyncio.Task[None] | None = None
+        # Maps each local agent that serves a group to that group.
+        self._members: dict[int, Key] = {}
+        # Maps each predecessor of those groups to the time since which it has had no member.
+        self._unserved_since: dict[Key, float] = {}
         plane.dispatcher.register_control(ShareGroups, self._receive_groups)
         plane.dispatcher.register_control(AskGroups, self._receive_question)
         plane.links.on_renewed.append(lambda node_id: self._follow_again([node_id]))
@@ -113,7 +130,10 @@ class GroupDirectory:
             registry.table.on_change.append(self._notice_change)
 
     def _notice_change(self, node_id: str) -> None:
-        """Each node tracks its quorum, since it may publish after a restart, and a group may begin while it is down."""
+        """Update the quorum when a member changes.
+
+        Every node tracks its quorum, since it may publish after a restart, and a group may begin while it is down.
+        """
         node = self._registry.table.nodes.get(node_id)
         if self._is_checking or (node is not None and node.record.client):
             return
@@ -170,8 +190,9 @@ class GroupDirectory:
                 self._answers.pop(node_id, None)
                 self._share(node_id, list(self.table.records.values()))
                 exchange = self._runtime.tasks.spawn(self._exchange(node_id))
-                self._followed[node_id] = self._registry.incarnation_of(node_id), exchange
-            if not (exchange := self._followed[node_id][1]).done():
+                self._followed[node_id] = _FollowedKeeper(self._registry.incarnation_of(node_id), exchange)
+            exchange = self._followed[node_id].first_exchange
+            if not exchange.done():
                 exchanges.append(exchange)
         return exchanges
 
@@ -186,7 +207,7 @@ class GroupDirectory:
             return
         self._chosen_at = table.version
         self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
-        self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each[0])}
+        self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each.incarnation)}
         self._answers = {name: answer for name, answer in self._answers.items() if name in self._followed}
         self._quorum.update(self._keepers, is_confirmed=is_confirmed)
         self._quorum.save_soon(is_doubted=self._is_doubted)
@@ -273,7 +294,11 @@ class GroupDirectory:
             _send_groups(outbox, list(self.table.records.values()))
         await self._settled()
         self._update()
-        has_quorum = False if self._quorum.is_lost else self._is_informed or None
+        has_quorum: bool | None = None  # A node that has not confirmed its mesh does not know.
+        if self._quorum.is_lost:
+            has_quorum = False
+        elif self._is_informed:
+            has_quorum = True
         if outbox.closed is None:
             outbox.append_control(GroupsReport(question.ticket, has_quorum=has_quorum))
 
@@ -299,13 +324,14 @@ class GroupDirectory:
         )
 
     def _with_signature(self, group: DurableGroup) -> DurableGroup:
-        """The signature lets keepers without any right to the pattern pass a record on while its author is down."""
+        """Sign a record, so that keepers without a right to its pattern can pass it on while its author is down."""
         group = replace(group, author=self._own, certificate=self._registry.certificate_of(self._own) or b"")
         return replace(group, signature=self._signer.sign(signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
         """Merge records. Store those that are news, and pass them on. Without a ``source``, they are this node's."""
-        groups = groups if source else list(map(self._with_signature, groups))
+        if not source:
+            groups = list(map(self._with_signature, groups))
         if any(group.key not in self.table.records for group in groups):
             self._unsaved |= dict.fromkeys(self.table.make_room(self._runtime.wall_ms()))
         news = [self.table.records[group.key] for group in groups if self.table.merge(group)]
@@ -371,7 +397,7 @@ class GroupDirectory:
         """Delete a group. Its publishers then drop its backlog. Raises ``UsageError``."""
         await self.learn()
         group = self.table.records.get(key)
-        name = f"durable queue group {key[1]!r} of {key[0]!r}"
+        name = _describe(key)
         if group is None or group.state is GroupState.DELETED:  # A replaced group may have events left.
             raise UsageError(f"there is no {name}: 'zmesh topics' lists the groups")
         if self.is_served(key):
@@ -398,12 +424,13 @@ class GroupDirectory:
                 "the mesh has reached its limit of %d durable queue groups, so only publishers that meet a member keep "
                 "events for the group %r of %r: delete unused groups with 'zmesh topics PATTERN --delete QUEUE'"
             )
-            logger.warning(text, MAX_GROUPS, key[1], key[0])
+            pattern, queue = key
+            logger.warning(text, MAX_GROUPS, queue, pattern)
         return key in self.table.records
 
     async def _report_until_registered(self, key: Key) -> None:
-        """A subscription also begins in a minority, but the majority's publishers cannot know its group yet."""
-        source = f"durable queue group {key[1]!r} of {key[0]!r}"
+        """Report a new group as a problem while this node is cut off, because publishers cannot learn of it."""
+        source = _describe(key)
         reason = (
             f"the {source} has begun while this node is cut off from its mesh, so it may miss what other machines "
             "publish until they are reachable: start them, or restore the connection"
@@ -440,7 +467,13 @@ class GroupDirectory:
             if group.state is GroupState.ROLLING or now - self._unserved_since[group.key] >= PRESUMED_S:
                 changes.append(changed(group, now_ms, state=GroupState.REPLACED))
         self._apply(changes)
-        return now if unserved else now + SEEN_MS / 2000
+        seen_s = SEEN_MS / 1000
+        return now if unserved else now + seen_s / 2
+
+
+def _describe(key: Key) -> str:
+    pattern, queue = key
+    return f"durable queue group {queue!r} of {pattern!r}"
 
 
 def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
@@ -465,8 +498,10 @@ def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
 
 
 def signed_part(group: DurableGroup) -> bytes:
-    """Merging changes ``seen_ms``, and version 0.7 drops the last field. The prefix tells this from a broadcast."""
-    return b"\xc1durable group" + msgpack.encode(astuple(replace(group, seen_ms=0, signature=b""))[:-1])
+    """Return the bytes that a record's signature covers. Their prefix distinguishes them from a broadcast."""
+    # Merging changes ``seen_ms``, and version 0.7 drops ``is_revision_8``, so neither is signed.
+    *fields, _is_revision_8 = astuple(replace(group, seen_ms=0, signature=b""))
+    return b"\xc1durable group" + msgpack.encode(fields)
 
 
 def _send_groups(link: Outbox, groups: Sequence[DurableGroup]) -> None:

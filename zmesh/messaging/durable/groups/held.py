@@ -19,7 +19,8 @@ from zmesh.messaging.runtime import NodeRuntime
 MAX_HELD: Final = 10_000
 HELD_SHARE: Final = 8  # They are stored only while less than this fraction of ``durable_limit_bytes`` is in use.
 SETTLING_S: Final = 5.0  # After a partition, the nodes get this long to find each other and exchange their records.
-SOURCE: Final = "held events"  # of the incident
+# The incident about a full outbox has this source.
+SOURCE: Final = "held events"
 CLOCK_SKEW_MS: Final = 1000  # A group also gets the held events from this long before it began.
 
 
@@ -37,11 +38,12 @@ class HeldEvents:
         self._durable = durable
         self._is_holding = False
         self._is_releasing = False
-        # By sender, topic and the queues that have got them: how many events were not held, and the last one's time.
+        # Counts the events that could not be held. The key is (sender, topic, queues that have got them), and the value
+        # is (count, time of the last one).
         self._unheld: dict[tuple[int, str, tuple[Key, ...]], tuple[int, int]] = {}
 
     def copy_for_later(self, from_agent: int, topic: str, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
-        """The extra copy of an event that has these copies, and needs ``size`` bytes with it. None if it needs none."""
+        """Return the extra copy for an event of ``size`` bytes that has these copies, or None if it gets none."""
         if not (self._is_holding or self._directory.is_cut_off):
             return None
         self._is_holding = True
@@ -81,7 +83,7 @@ class HeldEvents:
         self._runtime.incidents.end(IncidentKind.GROUPS_CUT_OFF, source=SOURCE)
 
     def _record_losses(self) -> None:
-        """An event that was not held is lost only if a group turns out to have missed it."""
+        """Record the events that could not be held as lost, if a group turns out to have missed them."""
         for (sender, topic, served), (count, last_ms) in self._unheld.items():
             for queue in self._directory.table.missed(topic, served, last_ms + CLOCK_SKEW_MS):
                 detail = f"the durable queue group {queue.name!r} of {queue.pattern!r} was unknown during a partition"

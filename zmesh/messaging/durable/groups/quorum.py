@@ -1,4 +1,8 @@
-"""``GroupQuorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md)."""
+"""``GroupQuorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md).
+
+A publisher must store a copy of each event for every durable group, even one without a running member. It learns the
+groups from the *keepers*, the nodes that pass on their directory. Cut off from those, it could miss a group.
+"""
 
 from __future__ import annotations
 
@@ -43,15 +47,16 @@ class KnownMesh(Struct, frozen=True):
 
     machines: int = 0  # This may exceed the ``names``, which version 0.7 does not store.
     names: tuple[str, ...] = ()
-    keepers: tuple[str, ...] = ()  # the keepers' machines that had a copy of the directory
-    lost_ms: int = 0  # since when the node has lacked a quorum, or 0
+    keepers: tuple[str, ...] = ()  # These machines of keepers had a copy of the directory.
+    lost_ms: int = 0  # The node has lacked a quorum since this time. With 0, it has one.
     is_abandoned: bool = False  # All other machines have stayed away for so long that none is expected.
 
     def among(self, members: set[str]) -> KnownMesh:
         """The same mesh without the machines that are no members."""
-        names = tuple(filter(members.__contains__, self.names))
+        names = tuple(name for name in self.names if name in members)
+        keepers = tuple(name for name in self.keepers if name in members)
         machines = min(self.machines - len(self.names) + len(names), len(members))
-        return replace(self, machines=machines, names=names, keepers=tuple(filter(members.__contains__, self.keepers)))
+        return replace(self, machines=machines, names=names, keepers=keepers)
 
 
 class GroupQuorum:
@@ -75,8 +80,9 @@ class GroupQuorum:
             self._known = json.decode(home.load_quorum(), type=KnownMesh)
         self._saved = self._known
         self._saving = asyncio.Lock()
-        self._members: set[str] | None = None  # the permanent machines with valid certificates, if they were read
-        self._members_digest = 0  # of the rulings by which they were judged
+        # The permanent machines with valid certificates, if they were read, and the digest of the rulings then.
+        self._members: set[str] | None = None
+        self._members_digest = 0
         # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
         self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
         if self._known != KnownMesh():

@@ -76,7 +76,7 @@ class DurableOutbox:
         link_to: Callable[[str], Outbox],
         loopback: Callable[[DurableBatch], None],
     ) -> None:
-        """Reads the journal, which blocks.
+        """Load the outbox from the journal, which blocks.
 
         ``takeover_s`` is how long a silent node keeps the work that it has stored. ``loopback`` takes the place of a
         link for the batches to this node itself.
@@ -98,10 +98,10 @@ class DurableOutbox:
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
         self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
-        self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
-        self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
-        self._extendable: dict[int, SubmittedSpan] = {}  # by agent: the span that ``append`` may extend
-        self._published_ms = 0  # the timestamp of the publications in ``_submitted``
+        self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
+        self._open: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
+        self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
+        self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
         self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work, self._renumberer)
         self.backlogs = self.assigner.backlogs
         self._restored = []
@@ -152,16 +152,17 @@ class DurableOutbox:
             self.check_room(size)
         spans.held_bytes += size
         span = self._open.get((to_agent, priority))
+        # Begin a new span unless the message can share the row of the previous one.
         if (
             span is None
             or span.room < size
             or span.options != options
             or span.stored.target != target
-            or trace is not None  # a traced message has a span of its own
+            or trace is not None  # A traced message has a span of its own.
             or span.stored.trace is not None
             or span.stored.group != group
             or (group and target and len(span.futures) >= MAX_QUEUE_SPAN)
-            or (options.is_sealed and span.stored.senders[0] != from_agent)  # the sender's id is needed to decrypt
+            or (options.is_sealed and span.stored.senders[0] != from_agent)  # Decryption needs the sender's id.
         ):
             wall_ms = self._runtime.wall_ms()
             expires_ms = wall_ms + options.ttl_ms if options.ttl_ms else 0
@@ -229,7 +230,7 @@ class DurableOutbox:
         return future
 
     def check_room(self, size: int) -> None:
-        """Raises ``JournalError`` if the limit leaves no room for ``size`` more bytes."""
+        """Raise ``JournalError`` if the limit leaves no room for ``size`` more bytes."""
         if self.held_bytes + size > self._limit_bytes:
             raise JournalError(
                 f"the durable outbox is full ({self.held_bytes} bytes undelivered, durable_limit_bytes is "
@@ -270,6 +271,7 @@ class DurableOutbox:
         return self.submit_whole(stored, submitted)
 
     def submit_whole(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
+        """Like ``submit_complete``, and count work items against their agent's prefetch limit."""
         future = self.submit_complete(submitted or SubmittedSpan(stored))
         if stored.target:
             self._backlog.reserve(stored.to_agent, len(stored.senders))
@@ -293,7 +295,8 @@ class DurableOutbox:
         """Number what was submitted in this tick, and commit it in one transaction."""
         if not self._submitted:
             return
-        if self._renumberer.is_running:  # nothing else may get numbers meanwhile
+        # No messages may get numbers while others are being renumbered.
+        if self._renumberer.is_running:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
@@ -322,7 +325,7 @@ class DurableOutbox:
             span.prefix = self.number(span.stored)
         try:
             self.table.append([span.stored for span in submitted], lambda _, error: self._committed(submitted, error))
-        except JournalError as error:  # the node has left meanwhile, or there were too many sequences
+        except JournalError as error:  # The node has left meanwhile, or there are too many sequences.
             self._committed(submitted, error)
 
     def number(self, stored: StoredSpan) -> str:
@@ -373,23 +376,27 @@ class DurableOutbox:
         """Keep committed spans in memory. Returns the state machine's input, and the spans that need new receipts."""
         new = []
         accepted = []
-        replaced: dict[SentSpan, list[SentSpan]] = {}  # spans, and their parts that are stored for other agents now
+        # Maps each reassigned span to its parts that are now stored for other agents.
+        replaced: dict[SentSpan, list[SentSpan]] = {}
         for each in committed:
             stored = each.stored
             span = sent_span(stored)
             if each.part is None:
+                # The messages are new, so they need receipts.
                 progress = self._receipts.add(span, each.prefix)
                 accepted.append((each, progress))
                 if each.on_outcome is not None:
                     progress.on_outcome = each.on_outcome
                     each.on_outcome(progress, span.first, span.last, STORED, "")
             elif each.replaces is None:
+                # The messages are back from forwarding, and their receipts follow them to their new numbers.
                 self._receipts.move(each.part, span)
                 self._receipts.forget(each.part)
                 each.futures[0].set_result(Receipt(SpanProgress(self._receipts, span, each.prefix), span.first))
             else:
-                each.futures[0].cancel()  # nobody waits for a receipt
-                if each.replaces not in self._spans.stored:  # the work has ended meanwhile
+                # The messages were reassigned, so nobody waits for a new receipt.
+                each.futures[0].cancel()
+                if each.replaces not in self._spans.stored:  # The work has ended meanwhile.
                     self._spans.held_bytes -= stored.payload_bytes
                     self._spans.delete_soon(stored)
                     continue
@@ -429,8 +436,9 @@ class DurableOutbox:
         """Keep withholding messages from nodes of earlier versions, because a sender is still taking them back."""
         self._shipper.recalled_at = self._runtime.clock()
 
-    def forwarded_batch(self, recalled: list[str]) -> ForwardedBatch:
-        return ForwardedBatch(self._journal_id, [], self.producer_id, [], [], False, recalled)
+    def forwarded_batch(self, tickets: list[str]) -> ForwardedBatch:
+        """Return a batch without spans. If it has ``tickets``, it is a ``ServerRequest``."""
+        return ForwardedBatch(self._journal_id, messages=[], producer_id=self.producer_id, recalled=tickets)
 
     # -- events --------------------------------------------------------------------------------------------------------
 

@@ -41,7 +41,8 @@ from zmesh.messaging.protocol.frames import GroupState, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
-RECALL_S: Final = 5.0  # how long a server lets senders take back their messages for a node of an earlier version
+# A server gives senders this long to take back their messages for a node of an earlier version.
+RECALL_S: Final = 5.0
 
 
 class DurableBatchQueue:
@@ -49,9 +50,11 @@ class DurableBatchQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[SendDurableBatch] = deque()
-        self.unsent: tuple[Route, bytes] | None = None  # an encoded batch that goes before ``waiting``
-        self.link: Outbox | None = None  # the link over which the last batch was sent
-        self.times_forgotten = 0  # that link's ``times_forgotten`` when the batch was sent
+        # This batch is already encoded, and is sent before those in ``waiting``.
+        self.unsent: tuple[Route, bytes] | None = None
+        # The last batch was sent over this link, whose ``times_forgotten`` had the following value then.
+        self.link: Outbox | None = None
+        self.times_forgotten = 0
         self.is_busy = False
 
     @property
@@ -81,7 +84,7 @@ class Shipper:
         link_to: Callable[[str], Outbox],
         loopback: Callable[[DurableBatch], None],
     ) -> None:
-        """``loopback`` takes the place of a link for the batches to this node itself."""
+        """Create the shipper. ``loopback`` takes the place of a link for the batches to this node itself."""
         self._runtime = runtime
         self._spans = spans
         self._locator = locator
@@ -92,13 +95,15 @@ class Shipper:
         self.backlog = WorkBacklog()
         self.machine = DurableSender(self.backlog.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
-        self._queues: dict[str, DurableBatchQueue] = {}  # by node
+        # The key is the name of the receiving node.
+        self._queues: dict[str, DurableBatchQueue] = {}
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
         self._has_others_work = False
         self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed without a recall.
         self.recalled_at = 0.0
-        self._waited_for: set[tuple[str, int]] = set()  # the senders and receivers for which a node was withheld
+        # Batches are withheld only once for each (original sender's node, receiving agent).
+        self._waited_for: set[tuple[str, int]] = set()
         self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
 
     # -- spans ---------------------------------------------------------------------------------------------------------
@@ -130,7 +135,7 @@ class Shipper:
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
-        self._waited_for = {pair for pair in sorted(self._waited_for) if self._locator.is_up(pair[0])}
+        self._waited_for = {(node, agent) for node, agent in sorted(self._waited_for) if self._locator.is_up(node)}
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
@@ -153,7 +158,8 @@ class Shipper:
         for node_id, queue in list(self._queues.items()):
             if queue.is_lost:
                 self._link_lost(node_id, queue)
-            if queue.link is None and not queue.is_busy:  # the node may never return
+            # Drop an unused queue, because its node may never return.
+            if queue.link is None and not queue.is_busy:
                 del self._queues[node_id]
 
     def _link_lost(self, node_id: str, queue: DurableBatchQueue) -> None:
@@ -213,7 +219,8 @@ class Shipper:
         stored.node = node_id
         if not stored.target:
             self._spans.mark_kept(span)
-        self._spans.evict(stored)  # the payloads are needed again only if that node is lost
+        # The payloads are needed again only if that node is lost.
+        self._spans.evict(stored)
         self.receipts.acked(span)
 
     def lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
@@ -257,7 +264,11 @@ class Shipper:
         return queue
 
     def _withholds(self, effect: SendDurableBatch) -> bool:
-        """An earlier version would take this node for the sender of forwarded messages. Let their sender take them."""
+        """Whether to hold back a batch for a node of an earlier version.
+
+        That node would take this one for the sender of forwarded messages, so their real sender gets time to recall
+        them.
+        """
         node_id = effect.node_id
         if node_id not in self.withheld and not self._locator.supports_proofs(node_id):
             forwarded = filter(has_proof, filter(None, map(self._spans.stored.get, effect.spans)))
@@ -301,7 +312,8 @@ class Shipper:
             effect = queue.waiting[0]
             ahead = (span for later in islice(queue.waiting, 1, None) for span in later.spans)
             payloads = await self._spans.read(effect.spans, islice(ahead, READ_AHEAD))
-            if queue.waiting and queue.waiting[0] is effect:  # otherwise the connection was lost meanwhile
+            # The queue was cleared if the connection was lost during the read.
+            if queue.waiting and queue.waiting[0] is effect:
                 queue.unsent = self._send_next(node_id, queue, payloads)
         queue.is_busy = False
 
@@ -337,7 +349,8 @@ class Shipper:
                 await link.wait_for_room(len(payload))
                 link.append(route, payload)
             if not queue.waiting:
-                link.flush_soonest()  # the next tick may be long: it wakes the senders of all these messages
+                # Do not wait for the next tick, which may be long: it wakes the senders of all these messages.
+                link.flush_soonest()
         except PeerLost:
             if queue.link is link:
                 self._link_lost(node_id, queue)
@@ -358,7 +371,8 @@ class Shipper:
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
-            for part in _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,):
+            parts = _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,)
+            for part in parts:
                 target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
                 of_work = target, part.earlier_attempts, part.is_poison_candidate, part.origin
                 needed = span.to_agent, span.priority, part.producer_id, of_work, part.encoding

@@ -32,6 +32,7 @@ from zmesh.registry.registry import Registry
 MAX_UNHANDLED: Final = 4096
 # A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
 STALL_CHECK_S: Final = 1.0
+# After these outcomes, the message goes to another member.
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
 
@@ -95,7 +96,8 @@ class QueueSender:
         if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
             return None
         record = outbox.next_record
-        run = runs[-1] if (runs := self._runs.get(outbox)) else None
+        runs = self._runs.get(outbox)
+        run = runs[-1] if runs else None
         if not run or run.model is not model or run.member is not member or run.first + len(run.envelopes) != record:
             if self._registry.table.is_gone(member.node_id):
                 return None
@@ -171,6 +173,7 @@ class QueueSender:
             except BaseException as error:
                 destination.outstanding -= 1
                 if isinstance(error, TimeoutError):
+                    # The member was only full, so it may be tried again.
                     message.tried = message.tried[:-1]
                 if isinstance(error, PeerLost | TimeoutError):
                     continue
@@ -197,10 +200,14 @@ class QueueSender:
         return None
 
     async def _append_later(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
-        """Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead."""
+        """Append a message once there is room, and return its record number.
+
+        Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead.
+        """
         if self.is_handing_over:
             appending = route.outbox.append_with_credit(route, message.envelope)
             return await self._requests.unless_dead(route.outbox, appending)
+        # The scope has no deadline. ``_check_members`` gives it one to interrupt the wait.
         async with asyncio.timeout(None) as scope:
             if is_blocked:
                 self._blocked[scope] = message
@@ -219,9 +226,8 @@ class QueueSender:
         priority = message.options.priority
         encoding = message.options.encoding
         trace = message.trace
-        last = self._routes.get(destination)
-        if last is not None and last[0] == message.group:
-            route = last[1]
+        last_group, route = self._routes.get(destination, (None, None))
+        if route is not None and last_group == message.group:
             is_alike = route.from_agent == from_agent and route.priority == priority and route.trace == trace
             if is_alike and route.outbox is outbox and route.encoding is encoding:
                 return route
@@ -268,8 +274,11 @@ class QueueSender:
         kept = (len(messages) + outstanding + 1) // 2 if outstanding else len(messages) // 2
         for message in messages[kept:]:
             message.is_reclaimed = True
-        if kept < len(messages) and (outbox := messages[kept].outbox) is not None and outbox.closed is None:
-            outbox.append_about(Kind.CANCEL, self._route(messages[kept], member, outbox), messages[kept].number)
+        if kept < len(messages):
+            first = messages[kept]
+            if first.outbox is not None and first.outbox.closed is None:
+                # For a queued message, CANCEL asks the member to return that message and all later ones.
+                first.outbox.append_about(Kind.CANCEL, self._route(first, member, first.outbox), first.number)
 
     # -- outcomes ------------------------------------------------------------------------------------------------------
 
@@ -279,6 +288,7 @@ class QueueSender:
             self._runtime.loop.call_soon(self._ask)
 
     def _ask(self) -> None:
+        """Ask the receivers to report the outcomes of the messages that were sent in this tick."""
         unasked = self._unasked
         self._unasked = defaultdict(list)
         self._routes = {}
@@ -327,7 +337,9 @@ class QueueSender:
             if not run.envelopes:
                 runs.popleft()
         sent = self._sent.get(outbox, {})
-        for number in numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers):
+        # Iterate over the smaller of the two collections.
+        reported = numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers)
+        for number in reported:
             if (message := sent.pop(number, None)) is None:
                 continue
             if outcome == HANDLED:
@@ -457,19 +469,20 @@ class QueuedMessage(Struct, eq=False):
     queue: tuple[str, str]
     group: str
     from_agent: int
+    # The envelope is the payload, preceded by the group's name and the key.
     envelope: bytes
     options: SendOptions
     trace: TraceHeaders | None
     tried: tuple[Destination, ...] = ()
     attempts: int = 1
-    destination: Destination | None = None  # None while no member is assigned
+    destination: Destination | None = None  # This member has the message now.
     outbox: Outbox | None = None
     number: int = 0
     is_reclaimed: bool = False  # Its member has been asked to return it.
     is_over: bool = False
     # This is true if this node shut down before it learned whether the message was handled.
     is_abandoned: bool = False
-    error: NetworkError | None = None  # set if the message has failed
+    error: NetworkError | None = None  # If set, the message has failed.
     # This event is set when the message is redelivered or finished.
     changed: asyncio.Event | None = None
 
@@ -527,7 +540,9 @@ class QueuedDelivery(Struct, eq=False):
     @property
     def _queued(self) -> Sequence[QueuedMessage]:
         run = self._run
-        return self._messages if run is None or self._record < run.first else (run.split()[self._record],)
+        if run is None or self._record < run.first:
+            return self._messages
+        return (run.split()[self._record],)
 
     def is_sent(self, number: int) -> bool:
         open_ones = (message for message in self._queued if not message.is_over)
