@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,11 +27,14 @@ from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortene
 
 logger = logging.getLogger("zmesh.data")
 HANDLED: Final = "handled"
-MAX_LOGGED: Final = 1024  # unknown agents that are logged by name; a peer may name as many as it likes
-OnOutcome = Callable[[str, str], None]  # the outcome and the detail
+# Only this many unknown agents are logged, because a peer may name as many as it likes.
+MAX_LOGGED: Final = 1024
+# The arguments are the outcome and an explanatory detail.
+OnOutcome = Callable[[str, str], None]
+# Only records of these kinds count as lost. Others are internal, or are durable messages, which are sent again.
 USERS_KINDS: Final = frozenset(
     (Kind.MESSAGE, Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.STREAM, Kind.ITEM, Kind.QUEUED)
-)  # records that nodes exchange for themselves are no user's loss, and durable messages are sent again
+)
 
 
 class Losses:
@@ -67,7 +70,8 @@ class Losses:
         ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose.
         """
         counter = f"lost_{cause}"
-        if hasattr(self._statistics, counter):  # ``Statistics`` takes the later causes from the loss log
+        # Newer causes have no counter, because ``Statistics`` reads them from the loss log.
+        if hasattr(self._statistics, counter):
             setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
         here = self._node_id
         loss = Loss(
@@ -84,7 +88,8 @@ class Losses:
         if len(ids) != count:
             self.log.add(loss, prefix, first, ids)
             return
-        for number, given in enumerate(ids, first):  # a range would name none of them
+        # Each message with an id of its own gets an entry, because a range would show none of those ids.
+        for number, given in enumerate(ids, first):
             self.log.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
 
     def record_received(
@@ -136,26 +141,31 @@ def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterato
             yield number, record_group
 
 
-def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int, int, int | None, int | None]]:
-    """The users' messages among these record groups, each with the number of its first record.
+class MessageRange(NamedTuple):
+    """Consecutive messages. An agent is None if it differs within the range."""
 
-    They are returned as ranges: the first number, the count, the sender and the receiver. A sender or receiver that
-    differs within the range is None.
-    """
-    ranges: list[tuple[int, int, int | None, int | None]] = []
+    first: int
+    length: int
+    from_agent: int | None
+    to_agent: int | None
+
+
+def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[MessageRange]:
+    """Return the users' messages among these (first record number, record group) pairs."""
+    ranges: list[MessageRange] = []
     for number, record_group in _without_interleaving(records):
         if record_group.kind not in USERS_KINDS:
             continue
         count = record_count(record_group)
         sender = record_group.from_agent
         receiver = record_group.to_agent
-        if ranges and sum(ranges[-1][:2]) == number:
-            first, before, from_agent, to_agent = ranges.pop()
-            same_sender = from_agent if from_agent == sender else None
-            same_receiver = to_agent if to_agent == receiver else None
-            ranges.append((first, before + count, same_sender, same_receiver))
+        if ranges and ranges[-1].first + ranges[-1].length == number:
+            previous = ranges.pop()
+            same_sender = sender if previous.from_agent == sender else None
+            same_receiver = receiver if previous.to_agent == receiver else None
+            ranges.append(MessageRange(previous.first, previous.length + count, same_sender, same_receiver))
         else:
-            ranges.append((number, count, sender, receiver))
+            ranges.append(MessageRange(number, count, sender, receiver))
     return ranges
 
 
@@ -166,7 +176,8 @@ class AwaitedOutcomes:
     """
 
     def __init__(self) -> None:
-        self.callbacks: dict[tuple[Origin | None, int], list[OnOutcome]] = {}  # hot paths test it directly
+        # The key is a message's (origin, number). Hot paths test this dictionary directly, to save a call.
+        self.callbacks: dict[tuple[Origin | None, int], list[OnOutcome]] = {}
 
     def __len__(self) -> int:
         return len(self.callbacks)
@@ -188,7 +199,7 @@ class AwaitedOutcomes:
             self._report(message._origin, message._number, outcome, detail)
 
     def report_handled(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
-        """Report those of these messages that have been handled. All have begun; ``is_open`` if one is not done yet."""
+        """Report these messages as handled, except those whose handler is still running, as ``is_open`` says."""
         awaited: Iterable[int] = numbers
         if len(self.callbacks) < len(numbers):
             awaited = [number for its_origin, number in self.callbacks if its_origin is origin and number in numbers]

@@ -400,8 +400,9 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     """
     # Cap the timeout first, because ``ceil`` overflows on infinity.
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)
+    # Round up to five significant bits.
     step = 1 << max(0, wanted_ms.bit_length() - 5)
-    ttl_ms = -(-wanted_ms // step) * step
+    ttl_ms = (wanted_ms + step - 1) // step * step
     if ttl_ms > MAX_TTL_MS:
         return 0, LONGEST_S, inf
     step = 1 << max(0, (ttl_ms - 1).bit_length() - 5)
@@ -430,7 +431,8 @@ def without_deadline() -> Generator[None]:
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
     # ``timeout_s`` may be slightly less than the user's timeout. Round it, so that the message says 5 s, not 4.9998 s.
-    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s
+    decimals = 3 if timeout_s < 10 else 1
+    shown_s = round(timeout_s, decimals) or timeout_s
     error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
     error.agent_id = agent_id
     error.waited_s = timeout_s
@@ -438,6 +440,7 @@ def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
 
 
 def _failure(reply: ReceivedMessage) -> NetworkError:
+    """Convert a FAILURE record into the exception that the requester gets."""
     try:
         error_type, error_text = decode_failure(reply.payload)
     except ProtocolViolation as violation:

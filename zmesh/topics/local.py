@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from msgspec.structs import astuple
 
@@ -64,7 +64,7 @@ def _no_journal() -> JournalError:
 
 
 def _retained_of(node: Any) -> RetainedValues:
-    """``NodeParts`` cannot name this part, because the part itself depends on ``NodeParts``."""
+    """Return a node's retained values. ``NodeParts`` cannot declare them, because they depend on ``NodeParts``."""
     return cast("RetainedValues", node.retained)
 
 
@@ -135,7 +135,7 @@ class LocalTopics:
             node.plane.mailboxes[agent_id].record_progress()
 
     async def flush(self, topic: str) -> None:
-        """The node has each event when ``publish`` returns."""
+        """Do nothing, because the node has each event when ``publish`` returns."""
 
     def subscribe(self, options: SubscribeOptions) -> AsyncBatchStream:
         return AsyncBatchStream(self.batches(options))
@@ -147,7 +147,15 @@ class LocalTopics:
             await asyncio.sleep(NO_JOURNAL_DELAY_S)
             raise _no_journal()
         metadata = {"name": options.program} if options.program else None
-        agent = node.agent_manager.register(queue_member_id(node, options), (), None, metadata, None, 1, QUEUE_LIMIT)
+        agent = node.agent_manager.register(
+            queue_member_id(node, options),
+            capabilities=(),
+            handler=None,
+            metadata=metadata,
+            health=None,
+            weight=1,
+            mailbox_limit=QUEUE_LIMIT,
+        )
         mailbox = node.plane.mailboxes[agent.agent_id]
         report_stalls(node, mailbox, f"the loop over {options.topic!r} in {options.program or 'the node itself'}")
         reader = MailboxReader(mailbox)
@@ -247,7 +255,8 @@ async def join(
     """
     agent.is_lasting = options.durable
     # A client before 0.8 tells only the name of its script. Each pattern of a loop counts as a function of its own.
-    if command := options.command or options.program.partition("[")[0]:
+    script, _, _ = options.program.partition("[")
+    if command := options.command or script:
         function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
     await node.agent_manager.recipients.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
@@ -277,18 +286,22 @@ async def join_when_allowed(
     await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, options.queue, start)
 
 
+class _Gap(NamedTuple):
+    position: int  # The mailbox had received this many messages before the gap.
+    missed: MissedMessages
+
+
 class MailboxReader:
     """Takes the events of one subscription from its mailbox, and knows where among them the gaps are."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
         self._taken = 0
-        # For each gap, how many messages the mailbox had received before it, and what is missing.
-        self._gaps: deque[tuple[int, MissedMessages]] = deque()
+        self._gaps: deque[_Gap] = deque()
 
     def record_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
-            self._gaps.append((self._mailbox.delivered, missed))
+            self._gaps.append(_Gap(self._mailbox.delivered, missed))
 
     async def next_message(self) -> ReceivedMessage | None:
         """Wait for a published message. Every agent also receives broadcasts, which are dropped here."""
@@ -303,8 +316,8 @@ class MailboxReader:
 
     def batch_from(self, first: ReceivedMessage, *, is_alone: bool) -> EventBatch:
         result = EventBatch()
-        while self._gaps and self._gaps[0][0] < self._taken:
-            _, gap = self._gaps.popleft()
+        while self._gaps and self._gaps[0].position < self._taken:
+            gap = self._gaps.popleft().missed
             result.missed += gap.count
             result.was_forbidden |= gap.was_forbidden
         _add_event(result, first, first.message_id if first.is_durable else "")
@@ -315,7 +328,7 @@ class MailboxReader:
     def _add_waiting(self, result: EventBatch, room_bytes: int) -> None:
         """Take whole frames up to the next gap, which is several times faster than reading each message."""
         backlog = self._mailbox.backlog
-        while backlog and room_bytes > 0 and not (self._gaps and self._gaps[0][0] <= self._taken):
+        while backlog and room_bytes > 0 and not (self._gaps and self._gaps[0].position <= self._taken):
             batch = backlog.first()
             if batch.reply_to is not None:
                 return

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from itertools import chain, repeat
 from math import inf
 from typing import Any, Final, Generic, Self, TypeVar
 from zlib import crc32
@@ -113,7 +112,8 @@ class Topic(Generic[T]):
         """The topic's name, or a pattern with wildcards."""
         self._backend = backend
         self._is_pattern = is_pattern(name)
-        # This is chosen at the first publication, when the program has defined its classes.
+        # The header lists the classes of the topic's type (``class_names.py``). It is computed at the first
+        # publication, when the program has defined its classes.
         self._header: str | None = None
         try:
             self._reader = reader_of(kind)
@@ -172,7 +172,10 @@ class Topic(Generic[T]):
             UsageError: The topic's name has a wildcard.
             Refused: The mesh's policy does not allow publishing to the topic.
         """
-        await self._backend.publish(checked_group_name(self.name), b"", "" if key == "" else checked_key(key), CLEAR)
+        checked_group_name(self.name)
+        if key != "":
+            checked_key(key)
+        await self._backend.publish(self.name, b"", key, CLEAR)
 
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
         header = self._header
@@ -181,14 +184,16 @@ class Topic(Generic[T]):
             header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
         elif header is None:
             header = self._header = header_of(self._reader.type, len(sys.modules))
-        if "," in header:  # No import changes which members of a union are ambiguous.
+        if "," in header:
+            # The type has several classes, so the event's own may need a mark. No import changes which members of a
+            # union are ambiguous, so the cache needs no count of modules.
             header = header_of(self._reader.type, 0, cls) or header
             if sealed and OWN_CLASS in header:
                 warn_once(f"a subscriber may take a sealed `{cls.__name__}` for another class: tag the classes")
         return publish_options(retain=retain, ttl_s=ttl_s, durable=durable, sealed=sealed, classes=header)
 
     def _pack(self, value: T) -> bytes:
-        """Serializing checks no types, so the payload is also decoded, as a subscriber would decode it."""
+        """Serialize a value. That checks no types, so the payload is also decoded, as a subscriber would decode it."""
         reader = self._reader
         try:
             payload = reader.writer.quickly(value)
@@ -232,6 +237,7 @@ class Topic(Generic[T]):
         Raises:
             UsageError: The options cannot be combined, or the name has MQTT's wildcards.
         """
+        # A digest of the command line lets the mesh recognize this program's durable groups after a deploy.
         script = getattr(sys.modules.get("__main__"), "__file__", None) or os.getpid()
         command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if durable else ""
         options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command).checked()
@@ -283,6 +289,7 @@ class Subscription(Generic[T]):
         self._options = options
         self._reader = reader
         self._stream: BatchStream | None = None
+        # Each event is paired with its entry of ``EventBatch.sources``.
         self._events: deque[tuple[EncodedEvent, tuple[int, str, int, str]]] = deque()
         self._agent_id = 0
         self._report_at = inf
@@ -358,7 +365,9 @@ class Subscription(Generic[T]):
         if self._stream is not None and self._stream.clock() >= self._report_at:
             return None
         while self._events:
-            (topic, payload, encoding, key, retained, durable_id), (_, node_id, at_ms, header) = self._events.popleft()
+            encoded, source = self._events.popleft()
+            topic, payload, encoding, key, retained, durable_id = encoded
+            _, node_id, at_ms, header = source
             try:
                 value = decode_event(payload, encoding, header, self._reader)
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
@@ -378,7 +387,7 @@ class Subscription(Generic[T]):
         return None
 
     async def _wait(self, timeout_s: float | None) -> Event[T] | None:
-        """Return None if the subscription is closed. Raises ``TimeoutError``."""
+        """Wait for the next event. Returns None if the subscription is closed. Raises ``TimeoutError``."""
         deadline = inf if timeout_s is None or self._is_closed else self._opened().clock() + timeout_s
         while not self._is_closed:
             if self._events:
@@ -391,7 +400,7 @@ class Subscription(Generic[T]):
         return None
 
     async def _report_progress(self) -> None:
-        """Without this, the node would see progress only once per batch, and take a slow reader for stalled."""
+        """Tell the node that the reader is working. It would otherwise take a slow reader of a batch for stalled."""
         try:
             await self._backend.report_progress(self._agent_id)
         finally:
@@ -428,8 +437,12 @@ class Subscription(Generic[T]):
             self._is_closed = True
             return
         self._report_at = stream.clock() + PROGRESS_INTERVAL_S
-        runs = batch.sources or [(len(batch.events), "", 0, "")]
-        self._events.extend(zip(batch.events, chain.from_iterable(repeat(run, run[0]) for run in runs), strict=True))
+        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
+        sources = []
+        for source in batch.sources or [(len(batch.events), "", 0, "")]:
+            event_count, *_ = source
+            sources += [source] * event_count
+        self._events.extend(zip(batch.events, sources, strict=True))
         if batch.is_first:
             self._agent_id = batch.agent_id
             self._starts += 1

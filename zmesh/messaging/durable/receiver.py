@@ -56,11 +56,13 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
-FORGET_IDLE_S: Final = 10.0  # the interval at which the state of sequences without messages is released
+# At this interval, the state of sequences without messages is released.
+FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
-Checked = list[tuple[SequenceKey, int | None]]  # results of ``DurableReceiver.first_new``
+# For each span of a batch: its sequence, and the result of ``DurableReceiver.first_new``.
+Checked = list[tuple[SequenceKey, int | None]]
 
 
 def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> ReceivedSpan:
@@ -99,7 +101,8 @@ class Deduplicator:
         self._locator = locator
         self._acks = acks
         self._progress = progress
-        self._conflicts: dict[SequenceKey, int] = {}  # the first conflicting number of each sequence
+        # Maps a sequence to its first conflicting number.
+        self._conflicts: dict[SequenceKey, int] = {}
 
     def check(self, node_id: str, batch: DurableBatch) -> tuple[Checked, list[StoredSpan]]:
         """The results of ``first_new`` that are to be acknowledged after the commit, and the messages that are new."""
@@ -170,7 +173,7 @@ class DurableInbox:
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
         is_ephemeral: bool,
     ) -> None:
-        """Reads the journal, which blocks. ``on_room`` is called when ``held_bytes`` has decreased."""
+        """Load the inbox from the journal, which blocks. ``on_room`` is called when ``held_bytes`` has decreased."""
         self._runtime = runtime
         self._locator = locator
         self._acks = acks
@@ -178,7 +181,8 @@ class DurableInbox:
         self._on_room = on_room
         self._take_over = take_over
         self._signer = signer
-        self._overtaking: dict[SequenceKey, int] = {}  # the rows that wait for earlier messages on another path
+        # Maps a sequence to its row that waits for earlier messages, which have taken another path.
+        self._overtaking: dict[SequenceKey, int] = {}
         self._span_ended = asyncio.Event()
         self._attempts = attempts
         self.table = InboxTable(journal)
@@ -195,14 +199,16 @@ class DurableInbox:
         self.work = ReceivedWork(
             runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
         )
-        self.held_bytes = 0  # the size of the messages that are being stored, or have not ended
-        self.store_error = ""  # why the last messages could not be stored; empty if they were
+        self.held_bytes = 0  # The messages that are being stored, or have not ended, have this size.
+        self.store_error = ""  # If the last messages could not be stored, this says why.
         # Maps the id of a reassigned or replayed message to the agent that handled it, or to 0 if it was passed on.
         self.outcomes: dict[str, int] = {}
-        self._storing: dict[object, list[StoredSpan]] = {}  # the batches that the journal has not committed yet
+        # The journal has yet to commit these batches. The key is a batch's callback.
+        self._storing: dict[object, list[StoredSpan]] = {}
         # A message has ended on its last attempt, and its deletion may not have been submitted yet.
         self._has_ended_at_last_attempt = False
-        self._refused_on_arrival: dict[int, None] = {}  # the rows of refused spans, which end within the same tick
+        # The spans in these rows were refused, and end within the same tick.
+        self._refused_on_arrival: dict[int, None] = {}
         self._is_leaving = False
         self._forget_at = 0.0
         self._restored = self.table.load_now()
@@ -289,7 +295,7 @@ class DurableInbox:
             return
         try:
             self.table.store(fresh, done)
-        except JournalError as error:  # the journal is closed, or too many sequences have messages
+        except JournalError as error:  # The journal is closed, or too many sequences have messages.
             done(None, error)
 
     def is_storing_for(self, agent_id: int) -> bool:
@@ -347,7 +353,10 @@ class DurableInbox:
                 yield self.bookmark_of(sequence)
 
     def bookmark_of(self, sequence: SequenceKey) -> Bookmark:
-        """A replayed dead letter counts as failed until it ends, because the messages after it have been handled."""
+        """Return how far a sequence has been stored and handled, and which of its messages have failed.
+
+        A replayed dead letter counts as failed until it ends, because the messages after it have been handled.
+        """
         failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
         stored = self.machine.last(sequence)
         waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
@@ -396,14 +405,14 @@ class DurableInbox:
         part, may_send = self._permitted(effect.span)
         if self._locator.has_other_pattern(stored):
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
-        elif not may_send:  # the policy may have changed while the messages waited
+        elif not may_send:  # The policy may have changed while the messages waited.
             self._runtime.loop.call_soon(self._not_admitted, effect.span, part, may_send)
         elif self.spans.overtaken_by(stored):
             self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
         elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
-            self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, 0))
+            self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
 
     async def _return_to_queue(self, span: ReceivedSpan) -> None:
         """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
@@ -446,10 +455,10 @@ class DurableInbox:
         if effect.must_count_first and has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
         part, may_send = self._permitted(counted)
-        if not may_send:  # the policy has changed meanwhile
+        if not may_send:  # The policy has changed meanwhile.
             self._not_admitted(span, part, may_send)
         elif is_intact:
-            self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, part.last))
+            self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, counted=part.last))
         else:
             self._drop(span, LossCause.DAMAGED, DAMAGED)
 
@@ -476,7 +485,8 @@ class DurableInbox:
             has_begun_next = not dispatched.is_over or dispatched.error is not None
             self._apply(self.machine.handled(now, span, dispatched.next - 1, has_begun_next=has_begun_next))
         if dispatched.error is not None:
-            if not self._is_leaving:  # a node that leaves stops its handlers, which is no fault of the message
+            # A node that leaves stops its handlers, which is no fault of the message.
+            if not self._is_leaving:
                 self._apply(self.machine.failed(now, span, dispatched.error))
         elif not dispatched.is_over and dispatched.next > dispatched.counted:
             dispatched.counted = dispatched.next
@@ -534,7 +544,7 @@ class DurableInbox:
                 if self._has_moved(self.spans.by_row[span.row]):
                     self.record_outcome(self.spans.ids_of(span), span.sequence.to_agent)
             elif effect.cause is RemovalCause.MOVED:
-                self.record_outcome(self.spans.ids_of(span), 0)
+                self.record_outcome(self.spans.ids_of(span), handled_by=0)
             elif effect.cause is RemovalCause.REFUSED or span.row in self._refused_on_arrival:
                 self._refuse(span)
                 continue
@@ -692,7 +702,7 @@ class DurableInbox:
         journal's id.
         """
         for key in map(SequenceKey._make, self.table.last_numbers):
-            if key[1:] == (to_agent, priority) and self.machine.accepted(key):
+            if (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key):
                 producer_id = self.table.history_of(*key).at(number)
                 if prefix in (key.journal_id[:6].hex(), f"{producer_id:012x}"):
                     return self.table.last_at_start(key), self.machine.last(key)

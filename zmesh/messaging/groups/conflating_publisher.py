@@ -52,26 +52,37 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
     replaced: list[tuple[int, int, int]] = []
     first = frame.first
     for record_group in frame.record_groups:
-        last = (
-            {"": len(record_group.payloads) - 1}
-            if record_group.keys is None
-            else {key: at for at, key in enumerate(record_group.keys)}
-        )
+        # Find the index of each key's last message.
+        if record_group.keys is None:
+            last = {"": len(record_group.payloads) - 1}
+        else:
+            last = {key: at for at, key in enumerate(record_group.keys)}
         begin = 0
         for at in sorted(last.values()):
             if at > begin:
                 replaced.append((record_group.from_agent, first + begin, at - begin))
             key = "" if record_group.keys is None else record_group.keys[at]
             begin = at + 1
-            fields = first + at, frame.timestamp, record_group.payloads[at], False, trace_of(record_group)
-            messages.append(LatestMessage(group, record_group.from_agent, key, *fields, record_group.encoding))
+            message = LatestMessage(
+                group,
+                record_group.from_agent,
+                key,
+                number=first + at,
+                timestamp=frame.timestamp,
+                payload=record_group.payloads[at],
+                trace=trace_of(record_group),
+                encoding=record_group.encoding,
+            )
+            messages.append(message)
         first += len(record_group.payloads)
     return messages, replaced
 
 
 def _decoded(held: HeldFrame) -> PublishedMessages:
     data = held.data
-    frame = decode_topic_frame((data.head if isinstance(data, LargeFrame) else data).partition(b"\0")[2])
+    head = data.head if isinstance(data, LargeFrame) else data
+    _topic, _, encoded = head.partition(b"\0")
+    frame = decode_topic_frame(encoded)
     record_groups = frame.record_groups
     if isinstance(data, LargeFrame):
         record_groups[0].payloads[0] = data.body
@@ -167,6 +178,7 @@ class ConflationBuffer:
 
 def _size_of(message: LatestMessage) -> int:
     texts = message.group, message.key, *(message.trace or {}).values()
+    # A character takes up to four bytes in UTF-8.
     return len(message.payload) + MESSAGE_BYTES + 4 * sum(map(len, texts))
 
 
@@ -237,7 +249,9 @@ class ConflatingPublisher:
     def peer_returned(self, node_id: str, incarnation: int) -> None:
         """Record the abandoned messages as lost, if the peer is the same process as before."""
         before, unsent = self.abandoned.pop(node_id, (0, []))
-        for buffer, message in unsent if before == incarnation else ():
+        if before != incarnation:
+            return
+        for buffer, message in unsent:
             if not message.is_retained:
                 self._lose(buffer, message, LossCause.PEER_LOST, f"node {node_id} was unreachable for too long")
 
@@ -290,7 +304,10 @@ class ConflatingPublisher:
             self._runtime.losses.record(LossCause.TOPIC_GAP, prefix, first, detail=detail, to_node=node_id)
         newest: dict[tuple[int, Subject], LatestMessage] = {}
         for frame in map(_decoded, frames):
-            for message in () if frame.is_durable else latest_of(group, frame)[0]:
+            if frame.is_durable:
+                continue
+            latest, _ = latest_of(group, frame)
+            for message in latest:
                 newest[frame.priority, subject_of(message)] = message
         for (priority, subject), message in newest.items():
             if buffers[priority].waiting.by_subject.get(subject) != message:
@@ -300,9 +317,18 @@ class ConflatingPublisher:
         """Queue a group's retained messages for a subscriber, without replacing newer messages in the queue."""
         buffers = self.buffers[node_id, topic]
         messages = [
-            LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, headers, r.encoding)
-            for r in records
-            for headers in [classes_header(r.classes)]
+            LatestMessage(
+                group,
+                record.from_agent,
+                record.key,
+                record.number,
+                record.timestamp,
+                record.payload,
+                is_retained=True,
+                trace=classes_header(record.classes),
+                encoding=record.encoding,
+            )
+            for record in records
         ]
         live = {
             subject for buffer in buffers for subject, one in buffer.waiting.by_subject.items() if not one.is_retained
@@ -372,7 +398,8 @@ class ConflatingPublisher:
         copies = dict[bytes, None]()
         for buffer in sorted(due, key=lambda buffer: -buffer.priority):
             messages, covered = buffer.take_round()
-            buffer.is_wanted |= self._is_leaving
+            if self._is_leaving:
+                buffer.is_wanted = True
             round_ = ConflatedRound(
                 buffer.topic, buffer.priority, runtime.incarnation, runtime.wall_ms(), messages, covered
             )

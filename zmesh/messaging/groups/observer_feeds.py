@@ -51,7 +51,9 @@ class SkippingQueue(Generic[T]):
     """
 
     def __init__(self) -> None:
+        # Each item has a serial number. This maps the numbers to their groups, oldest first.
         self._order: OrderedDict[int, str] = OrderedDict()
+        # Each entry is (serial number, size, item).
         self._by_group: dict[str, deque[tuple[int, int, T]]] = {}
         self._numbers = count()
         self._size = 0
@@ -245,17 +247,22 @@ class ObserverFeeds:
             self._remove([key])
         elif key not in self.feeds:
             self.feeds[key] = ObserverFeed(self._runtime, self._links, self._unicast, node_id, request)
-            self._remove([each for each in self.feeds if each[0] == node_id][:-MAX_OBSERVERS_PER_NODE])
+            self._remove(self._keys_of(node_id)[:-MAX_OBSERVERS_PER_NODE])
             return self.feeds[key]
         return None
 
     def forget_peer(self, node_id: str) -> None:
-        self._remove([key for key in self.feeds if key[0] == node_id])
+        self._remove(self._keys_of(node_id))
+
+    def _keys_of(self, node_id: str) -> list[tuple[str, str]]:
+        """Return the keys of a node's feeds, oldest first."""
+        return [key for key, feed in self.feeds.items() if feed.node_id == node_id]
 
     def _remove(self, keys: Iterable[tuple[str, str]], *, reports_gaps: bool = False) -> None:
         for key in keys:
             if key in self.feeds:
-                self.feeds.pop(key).close(reports_gaps=reports_gaps and key[0] not in self._away)
+                feed = self.feeds.pop(key)
+                feed.close(reports_gaps=reports_gaps and feed.node_id not in self._away)
         self._matching.clear()
 
     async def finish(self, timeout_s: float) -> None:

@@ -29,6 +29,8 @@ Deliver = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
 class _WaitingRecords(NamedTuple):
+    """A record group that waits for its sender to become known, with the arguments for its delivery."""
+
     until: float
     outbox: Outbox
     record_group: RecordGroup
@@ -36,7 +38,7 @@ class _WaitingRecords(NamedTuple):
     timestamp: int
     credit_bytes: int
     credit_window: CreditWindow
-    asked: list[Callable[[], None]]  # called once the record group no longer waits
+    asked: list[Callable[[], None]]  # These are called once the record group no longer waits.
 
     def has(self, origin: Origin, number: int) -> bool:
         """Whether the message is one of the record group."""
@@ -50,11 +52,12 @@ class MessageAccessCheck:
     """
 
     def __init__(self, runtime: NodeRuntime, undeliverable: Undeliverable, deliver: Deliver) -> None:
-        """``deliver`` gets the record groups that have waited and are then admitted."""
+        """Create the check. ``deliver`` gets the record groups that have waited and are then admitted."""
         self._runtime = runtime
         self._access = runtime.access
         self._undeliverable = undeliverable
         self._deliver = deliver
+        # The key is (sender's node, sending agent, receiving agent).
         self._waiting: dict[tuple[str, int, int], deque[_WaitingRecords]] = {}
         runtime.timers.add(self._check_waiting, groups=TimerGroup.RARE)
 
@@ -120,15 +123,18 @@ class MessageAccessCheck:
         return held is not None
 
     def _verdict(self, outbox: Outbox, record_group: RecordGroup) -> bool | None:
+        """Whether the policy allows a record group. Returns None if its sender is not known yet."""
         node_id = outbox.origin.node_id
         if record_group.kind in ABOUT_REQUESTS:
-            return True  # the requests before it were checked
+            # The requests that these records are about have been checked already.
+            return True
         if record_group.kind is not QUEUED:
             return self._access.may_send(
                 node_id, record_group.from_agent, record_group.to_agent, max(1, len(record_group.payloads))
             )
         # Under a policy, each message is checked, since refusals are counted. Without one, only the sender matters.
-        groups = list(map(_group_of, record_group.payloads[: 1 if self._access.policy is None else None]))
+        checked = record_group.payloads[:1] if self._access.policy is None else record_group.payloads
+        groups = list(map(_group_of, checked))
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
             return None
@@ -167,4 +173,5 @@ class MessageAccessCheck:
 
 
 def _group_of(queued: bytes) -> str:
-    return queued.partition(b"\0")[0].decode("utf-8", "replace")
+    group, _, _ = queued.partition(b"\0")
+    return group.decode("utf-8", "replace")

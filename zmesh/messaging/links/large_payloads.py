@@ -173,7 +173,9 @@ class LargePayloadSender:
             return 0
         if size > self._congestion.whole_bytes or outbox.budget_base - outbox.budget + size > MAX_BUNDLE_BYTES:
             return 0
-        (route.payloads or outbox.open_record_group(route)).append(b"")
+        # The record has an empty placeholder, which the receiver replaces with its part of the bundle.
+        payloads = route.payloads or outbox.open_record_group(route)
+        payloads.append(b"")
         if correlation is not None:
             outbox.correlations.append(correlation)
         self.bundle.append(payload)
@@ -292,11 +294,14 @@ class LargePayloadSender:
             route.priority,
             route.ttl_ms,
             [],
-            None if correlation is None else [correlation],
-            None if label is None else [label[0]],
-            None if label is None else [label[1]],
             part=(len(view), offset),
         )
+        if correlation is not None:
+            record_group.correlations = [correlation]
+        if label is not None:
+            message_id, timestamp = label
+            record_group.ids = [message_id]
+            record_group.timestamps = [timestamp]
         if route.trace is not None:
             record_group = traced(record_group, route.trace)
         record_group = with_encoding(record_group, route.encoding)

@@ -24,7 +24,8 @@ class PeerClocks:
     def __init__(self, runtime: NodeRuntime, link_of: Callable[[str], Link | None]) -> None:
         self._runtime = runtime
         self._link_of = link_of
-        self.skews_ms: dict[str, int] = {}  # how far each differing peer is ahead
+        # Maps each peer whose clock differs to how far that clock is ahead.
+        self.skews_ms: dict[str, int] = {}
 
     def compare(self, node_id: str, frame: Frame) -> None:
         age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0

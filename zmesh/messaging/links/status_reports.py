@@ -32,14 +32,16 @@ class MessageReports:
     """Reports what this node knows of a message, by its id, to its own user and to other nodes."""
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
-        """``local`` is the outbox for messages within this node."""
+        """Begin to answer questions. ``local`` is the outbox for messages within this node."""
         self._runtime = runtime
         self._delivery_status = dispatcher.delivery_status
         self._links = links
         self._local = local
         dispatcher.register_control(AskMessageReport, self.asked)
-        self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []  # asked first; the journal is one
-        self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []  # report published messages
+        # These functions are asked first about an id that no session has made. The journal registers one.
+        self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []
+        # These functions report on published messages.
+        self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []
 
     # -- over the mesh -------------------------------------------------------------------------------------------------
 
@@ -56,7 +58,8 @@ class MessageReports:
 
     async def find(self, message_id: str) -> MessageReport:
         """This node's report on a message, also from its journal."""
-        await asyncio.sleep(0)  # messages sent in this tick of the loop are known once they are flushed
+        # The messages that were sent in this tick of the event loop are known only after their flush.
+        await asyncio.sleep(0)
         return replace(await self._find(message_id), trace_id=self._runtime.tracing.trace_of(message_id))
 
     async def _find(self, message_id: str) -> MessageReport:
@@ -143,7 +146,8 @@ class MessageIdParts(NamedTuple):
     number: int
 
 
-_DURABLE_ID: Final = re.compile(r"[0-9a-f]{12}:[0-9a-f]+:[0-3]:[0-9a-f]+")  # journal, agent, priority, number
+# The id of a durable message has four parts: producer, agent, priority and number.
+_DURABLE_ID: Final = re.compile(r"[0-9a-f]{12}:[0-9a-f]+:[0-3]:[0-9a-f]+")
 
 
 def is_durable_id(message_id: str) -> bool:
@@ -156,10 +160,11 @@ def parse_message_id(message_id: str) -> MessageIdParts | None:
     parts = message_id.split(":")
     if len(parts) < 4 or is_durable_id(message_id):
         return None
+    sender, session, *receiver, number = parts  # A topic's name may contain colons.
     try:
-        number = int(parts[-1], 16)
-        session = int(parts[1], 16)
+        session_number = int(session, 16)
+        parsed = MessageIdParts(sender, session, ":".join(receiver), int(number, 16))
     except ValueError:
         return None
     # Session numbers are at least as large as a clock in milliseconds. Other ids were chosen by users.
-    return MessageIdParts(parts[0], parts[1], ":".join(parts[2:-1]), number) if session >> 32 else None
+    return parsed if session_number >> 32 else None

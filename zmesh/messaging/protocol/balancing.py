@@ -138,28 +138,30 @@ class Breaker:
 class _Window:
     """A sliding window over the outcomes of the last 5 to 10 s, kept as a current and a previous bucket."""
 
-    __slots__ = ("_ends_at", "_failed", "_total")
+    __slots__ = ("_ends_at", "_failed", "_previous_failed", "_previous_total", "_total")
 
     def __init__(self) -> None:
         self._ends_at = 0.0
-        self._total = [0, 0]
-        self._failed = [0, 0]
+        self._total = 0
+        self._failed = 0
+        self._previous_total = 0
+        self._previous_failed = 0
 
     def count(self, now: float, has_failed: bool) -> bool:
         """Count an outcome. Returns whether the failure rate is too high."""
         if now >= self._ends_at:
             is_next = now < self._ends_at + WINDOW_S / 2
-            self._total = [0, self._total[0] if is_next else 0]
-            self._failed = [0, self._failed[0] if is_next else 0]
+            self._previous_total = self._total if is_next else 0
+            self._previous_failed = self._failed if is_next else 0
+            self._total = 0
+            self._failed = 0
             self._ends_at = now + WINDOW_S / 2
-        total = self._total
-        failed = self._failed
-        total[0] += 1
+        self._total += 1
         if has_failed:
-            failed[0] += 1
-        elif not (failed[0] or failed[1]):
-            return False
-        return sum(total) >= MIN_OUTCOMES and sum(failed) >= MAX_FAILURE_RATE * sum(total)
+            self._failed += 1
+        total = self._total + self._previous_total
+        failed = self._failed + self._previous_failed
+        return total >= MIN_OUTCOMES and failed >= MAX_FAILURE_RATE * total
 
 
 class Target:
@@ -170,13 +172,13 @@ class Target:
     def __init__(self, agent_id: int, node_id: str, weight: int = 1, distance: int = 0) -> None:
         self.agent_id = agent_id
         self.node_id = node_id
-        # This is the agent's share of the work with ``Choice.WEIGHTED``.
+        # With ``Choice.WEIGHTED``, the agent gets this share of the work.
         self.weight = weight
         # The distance is 0 on this node, 1 on this machine, 2 in this zone, and 3 elsewhere.
         self.distance = distance
         # This counts the messages from this node that the agent has yet to answer or acknowledge.
         self.outstanding = 0
-        # This is the agent's last reported count of waiting messages and running handlers.
+        # The agent last reported this many waiting messages and running handlers.
         self.load = 0
         self.breaker = Breaker()
 
@@ -210,8 +212,8 @@ class Chooser(Generic[T]):
         self._rng = rng
         self._next_index = 0
         self._fraction = 0.0
-        # This is the list of candidates from the last call of ``choose``. The caches below are derived from it, and are
-        # rebuilt when ``choose`` gets a different list object.
+        # The caches below are derived from this list of candidates, and are rebuilt when ``choose`` gets a different
+        # list object.
         self._seen: Sequence[T] | None = None
         self._total_weights: list[int] = []
         self._near: list[T] = []
@@ -312,7 +314,7 @@ class Chooser(Generic[T]):
 # event loop, and short enough for a request to try three nodes within a second.
 MIN_LATE_S: Final = 0.2
 LATE_ROUND_TRIPS: Final = 3
-# This is the weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298).
+# A new sample has this weight in the smoothed round-trip time, as in TCP (RFC 6298).
 SMOOTHING_GAIN: Final = 1 / 8
 
 

@@ -38,7 +38,7 @@ MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES
 # A frame is timed only if at least this many bytes are in flight. Lighter traffic reveals nothing about the bandwidth,
 # so timing it would waste CPU time.
 MEASURED_BYTES: Final = 8 * KIB
-# This is the resolution of the timestamps in frames.
+# The timestamps in frames have this resolution.
 TIMESTAMP_STEP_S: Final = 0.001
 # If the queueing delay exceeds its target by this factor, earlier window estimates are discarded.
 OVERLOAD_FACTOR: Final = 1.5
@@ -63,7 +63,7 @@ class _Mode(enum.Enum):
 
 
 class _SentFrame(Struct, gc=False):
-    # This is the sequence number of the frame's last record, plus 1.
+    # The frame's records are numbered below this.
     end: int
     sent_at: float
     # The remaining fields are a snapshot from when this frame was sent. ``in_flight_bytes`` includes this frame.
@@ -121,15 +121,15 @@ class CongestionWindow:
         # A frame is timed only if at least this many bytes are in flight. The threshold starts at 0, so that a new
         # connection's round-trip time is measured immediately.
         self.measured_from_bytes = 0
-        # This is the minimum round-trip time, which is assumed to include no queueing delay.
+        # The minimum round-trip time is assumed to include no queueing delay.
         self._base_s = inf
-        # This is the time of the last measurement that showed little or no queueing delay.
+        # A measurement last showed little or no queueing delay at this time.
         self._base_at = -inf
         self._draining_since = inf
-        # This is the minimum one-way delay to the peer. It includes the offset between the two nodes' clocks.
+        # The minimum one-way delay to the peer includes the offset between the two nodes' clocks.
         self._one_way_base_s = inf
-        # This is the smallest number of bytes that were in flight during any measurement. The minimum delays above
-        # already include the time to transmit these bytes, so the bandwidth estimate subtracts them.
+        # No measurement had fewer bytes in flight. The minimum delays above already include the time to transmit these
+        # bytes, so the bandwidth estimate subtracts them.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
@@ -138,9 +138,9 @@ class CongestionWindow:
         self._recent_bytes = 0
         self._earlier_bytes = 0
         self._period_ends_at: float | None = None
-        # This is when the window was shrunk to drain the path's queue, or infinity if no draining is in progress.
+        # While the window is shrunk to drain the path's queue, this has the time when that began.
         self._draining_since = inf
-        # This is when frames began to queue up on the path.
+        # Frames have been queueing up on the path since this time.
         self._queued_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
 
@@ -226,9 +226,10 @@ class CongestionWindow:
             self._recent_bytes = self._earlier_bytes = 0
         # A persistent delay means either a queue or a change to a longer network path. To find out which, shrink the
         # window until any queue has drained, and then measure the minimum delay again.
+        drain_after_s = MEMORY_S if queued_s > 2 * target_s else BASE_S
         if queued_s <= target_s / 2:
             self._base_at = now
-        elif now - self._base_at > (MEMORY_S if queued_s > 2 * target_s else BASE_S):
+        elif now - self._base_at > drain_after_s:
             self._draining_since = min(self._draining_since, now)
         self._remember(now, estimate)
 
@@ -272,4 +273,5 @@ class CongestionWindow:
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
         stall_s = STALL_S if self._queued_since is None else QUEUED_STALL_S
-        return self._progress_at + stall_s + (self._base_s if self._base_s < inf else 0.0)
+        round_trip_s = self._base_s if self._base_s < inf else 0.0
+        return self._progress_at + stall_s + round_trip_s

@@ -60,6 +60,11 @@ class EventVersion(Struct, frozen=True, gc=False):
         return (self.ordered_at_us, self.id_prefix) > (other.ordered_at_us, other.id_prefix)
 
 
+class _Stored(Struct, frozen=True, gc=False):
+    version: EventVersion
+    value: RetainedValue
+
+
 class RetainedMerger:
     """Makes the last event that an agent receives for each topic and key at least as new as the stored value.
 
@@ -80,7 +85,7 @@ class RetainedMerger:
         # For each followed pattern, this maps a shard to the server that was last read, and that server's cursor.
         self._cursors: dict[str, dict[int, tuple[str, int]]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._stored: dict[RegisterId, tuple[EventVersion, RetainedValue]] = {}
+        self._stored: dict[RegisterId, _Stored] = {}
         self._received: dict[RegisterId, EventVersion] = {}
         # These registers were received or read since the last poll.
         self._changed: dict[RegisterId, None] = {}
@@ -98,7 +103,9 @@ class RetainedMerger:
         self.unfollow(pattern)
         if not is_observer:
             self.mailbox.filter_batch = self._filter_batch
-        self._received = {each: last for each, last in self._received.items() if not matches(pattern, each[0])}
+        self._received = {
+            (topic, key): last for (topic, key), last in self._received.items() if not matches(pattern, topic)
+        }
         shards = range(SHARDS) if is_pattern(pattern) else [shard_of_topic(pattern)]
         self._cursors[pattern] = dict.fromkeys(shards, ("", 0))
         was_read = asyncio.Event()
@@ -113,7 +120,9 @@ class RetainedMerger:
         if self._cursors.pop(pattern, None) is not None:
             self._tasks.pop(pattern).cancel()
             self._followed_topic = ""
-            self._stored = {each: stored for each, stored in self._stored.items() if self._is_followed(each[0])}
+            self._stored = {
+                each: stored for each, stored in self._stored.items() if self._is_followed(stored.value.topic)
+            }
         if not self._cursors:
             self.mailbox.filter_batch = None
 
@@ -124,8 +133,9 @@ class RetainedMerger:
                 break
         was_read.set()
         await joined.wait()
+        registers = [(topic, key) for topic, key in self._stored if matches(pattern, topic)]
         # A mailbox starts its handlers at once, which it cannot do from within a task.
-        self._runtime.loop.call_soon(self._deliver, [each for each in self._stored if matches(pattern, each[0])])
+        self._runtime.loop.call_soon(self._deliver, registers)
         last_signs = None
         quiet_polls = 0
         while True:
@@ -143,7 +153,7 @@ class RetainedMerger:
                 self._runtime.loop.call_soon(self._deliver_overdue)
 
     def _is_followed(self, topic: str) -> bool:
-        """Consecutive messages nearly always have the same topic, so one cached result saves most of the matching."""
+        """Whether a followed pattern matches. The last match is cached, as messages nearly always repeat its topic."""
         if topic != self._followed_topic and any(matches(pattern, topic) for pattern in self._cursors):
             self._followed_topic = topic
         return topic == self._followed_topic
@@ -157,7 +167,7 @@ class RetainedMerger:
     # -- reading the store ---------------------------------------------------------------------------------------------
 
     async def _read(self, pattern: str) -> bool:
-        """Return False if a server has failed."""
+        """Read what has changed in the store for a pattern. Returns False if a server has failed."""
         if not self._may_subscribe(pattern):
             return True
         by_server: dict[str, dict[int, int]] = {}
@@ -181,11 +191,11 @@ class RetainedMerger:
         register = value.topic, value.key
         lag = value.ordered_at_us, value.ordered_at_us // 1000 - value.published_at_ms
         self._lags_ms[value.node_id] = max(lag, self._lags_ms.get(value.node_id, lag))
-        if register in self._stored and self._stored[register][1].supersedes(value):
+        if register in self._stored and self._stored[register].value.supersedes(value):
             return
         id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
         version = EventVersion(id_prefix, value.number, value.ordered_at_us)
-        self._stored[register] = version, value
+        self._stored[register] = _Stored(version, value)
         self._changed[register] = None
         if register in self._received and self._received[register].is_same(version):
             self._received[register] = version
@@ -213,17 +223,18 @@ class RetainedMerger:
             register = (origin and origin.group) or "", message._key
             stored = self._stored.get(register)
             if origin is not None and origin.group is not None and (stored or self._is_followed(origin.group)):
-                published_ms = message.timestamp + self._lags_ms.get(origin.node_id, (0, 0))[1]
+                _, lag_ms = self._lags_ms.get(origin.node_id, (0, 0))
+                published_ms = message.timestamp + lag_ms
                 # An event cannot be from the future, whatever its publisher's clock says.
                 version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
-                if stored is not None and stored[0].is_same(version):
-                    version = stored[0]
+                if stored is not None and stored.version.is_same(version):
+                    version = stored.version
                 last = self._received.get(register)
                 if last is not None and last.is_same(version):
                     continue
                 # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
                 is_typed = stored is not None or message.encoding is Encoding.PACKED
-                if origin.is_retained and is_typed and _is_outdated(version, last, stored and stored[0]):
+                if origin.is_retained and is_typed and _is_outdated(version, last, stored):
                     continue
                 self._received[register] = version
                 if stored is not None:
@@ -236,7 +247,8 @@ class RetainedMerger:
     def _is_behind(self, register: RegisterId) -> bool:
         if register not in self._stored:
             return False
-        version, value = self._stored[register]
+        version = self._stored[register].version
+        value = self._stored[register].value
         if self._node.is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000):
             return False
         last = self._received.get(register)
@@ -256,20 +268,21 @@ class RetainedMerger:
         self._changed = {}
         if max(len(self._received), len(self._stored), len(self._lags_ms)) > self._forget_at:
             since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
-            self._stored = {each: stored for each, stored in self._stored.items() if stored[1].is_alive(since_ms)}
+            self._stored = {each: stored for each, stored in self._stored.items() if stored.value.is_alive(since_ms)}
             self._received = {each: last for each, last in self._received.items() if each in self._stored}
             self._lags_ms = {}
             self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
 
     def _deliver(self, registers: list[RegisterId]) -> None:
         due = [self._stored[register] for register in registers if self._is_behind(register)]
-        due.sort(key=lambda stored: (stored[0].ordered_at_us, stored[0].number))
+        due.sort(key=lambda stored: (stored.version.ordered_at_us, stored.version.number))
         patterns = [each for each in self._cursors if self._is_member(each) and self._may_subscribe(each)]
         messages: list[ReceivedMessage] = []
         size = 0
-        for version, value in due:
+        for stored in due:
+            value = stored.value
             if any(matches(pattern, value.topic) for pattern in patterns):
-                messages += self._messages_of(version, value)
+                messages += self._messages_of(stored.version, value)
                 size += value.size
             if size >= PAGE_BYTES:
                 self._put(messages, size)
@@ -279,8 +292,16 @@ class RetainedMerger:
 
     def _messages_of(self, version: EventVersion, value: RetainedValue) -> Iterable[ReceivedMessage]:
         origin = Origin(value.node_id, version.id_prefix, value.topic, is_retained=True)
-        fields = value.from_agent, value.key, value.payload, value.encoding, value.classes
-        opened = opened_record(self._runtime, origin, RetainedMessage(value.number, value.published_at_ms, *fields))
+        message = RetainedMessage(
+            value.number,
+            value.published_at_ms,
+            value.from_agent,
+            value.key,
+            value.payload,
+            value.encoding,
+            value.classes,
+        )
+        opened = opened_record(self._runtime, origin, message)
         if opened is None:
             # The loss is recorded, and another attempt would fail in the same way.
             self._received[value.topic, value.key] = version
@@ -299,8 +320,11 @@ class RetainedMerger:
         self._unread_bytes -= size
 
 
-def _is_outdated(version: EventVersion, last: EventVersion | None, stored: EventVersion | None) -> bool:
-    """Earlier messages of the stored value's own publisher are a history that its ``Retention`` keeps on purpose."""
+def _is_outdated(version: EventVersion, last: EventVersion | None, stored: _Stored | None) -> bool:
+    """Whether a retained message is older than the last received event, or than another publisher's stored value.
+
+    Earlier messages of the stored value's own publisher are a history that its ``Retention`` keeps on purpose.
+    """
     if last is not None and not version.follows(last):
         return True
-    return stored is not None and stored.id_prefix != version.id_prefix and stored.follows(version)
+    return stored is not None and stored.version.id_prefix != version.id_prefix and stored.version.follows(version)

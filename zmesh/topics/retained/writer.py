@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
@@ -41,6 +42,14 @@ MAX_PENDING_TOMBSTONES: Final = 10_000
 EVICTED_TOPICS: Final = MAX_GROUPS // 10
 
 
+class _Ttl(Struct, frozen=True):
+    """The message with this number expires after ``ttl_ms``, when ``timer`` drops it from memory."""
+
+    number: int
+    ttl_ms: int
+    timer: asyncio.TimerHandle
+
+
 class RetainedWriter:
     """Writes the last message of each topic and key in the background.
 
@@ -64,8 +73,7 @@ class RetainedWriter:
         self._published_at_us: dict[RegisterId, int] = {}
         # The store has declined these values, because they are too large or their shard is full.
         self._declined: set[RegisterId] = set()
-        # For each value with a ttl, this has the message's number, the ttl in ms, and the timer that drops it.
-        self._ttls: dict[RegisterId, tuple[int, int, asyncio.TimerHandle]] = {}
+        self._ttls: dict[RegisterId, _Ttl] = {}
         self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -147,7 +155,7 @@ class RetainedWriter:
         """Make a message expire. It may have been retained already, or even written."""
         self._cancel_ttl((topic, key))
         timer = self._runtime.loop.call_later(ttl_s, self._expire, topic, key)
-        self._ttls[topic, key] = number, max(1, round(ttl_s * 1000)), timer
+        self._ttls[topic, key] = _Ttl(number, max(1, round(ttl_s * 1000)), timer)
         memory = self._memory_of(topic)
         message = None if memory is None else memory.last_of(key)
         if message is not None and message.number == number:
@@ -156,16 +164,16 @@ class RetainedWriter:
 
     def _cancel_ttl(self, register: RegisterId) -> None:
         if register in self._ttls:
-            self._ttls.pop(register)[2].cancel()
+            self._ttls.pop(register).timer.cancel()
 
     def _expire(self, topic: str, key: str) -> None:
-        number, ttl_ms, _ = self._ttls.pop((topic, key))
-        self._drop(topic, key, number)
+        ttl = self._ttls.pop((topic, key))
+        self._drop(topic, key, ttl.number)
         message = self._pending.get((topic, key))
-        if message is not None and message.number == number:
+        if message is not None and message.number == ttl.number:
             # The value is still written with its payload, so that it can correct subscribers.
             timer = self._runtime.loop.call_later(CORRECTION_MS / 1000, self._expire, topic, key)
-            self._ttls[topic, key] = number, ttl_ms, timer
+            self._ttls[topic, key] = replace(ttl, timer=timer)
 
     def _drop(self, topic: str, key: str, number: int) -> None:
         if memory := self._memory_of(topic):
@@ -235,18 +243,19 @@ class RetainedWriter:
         async with self._writing:
             by_server: dict[str, list[RegisterId]] = {}
             for register in self._pending:
-                usual = self._channel.server_of(shard_of_topic(register[0]), is_write=True)
+                topic, _ = register
+                usual = self._channel.server_of(shard_of_topic(topic), is_write=True)
                 if usual is None:
                     return False
                 by_server.setdefault(server or usual, []).append(register)
-            return all(await asyncio.gather(*(self._write(*each) for each in by_server.items())))
+            return all(await asyncio.gather(*(self._write(name, registers) for name, registers in by_server.items())))
 
     async def _write(self, server: str, registers: list[RegisterId]) -> bool:
         channel = self._channel
         while registers:
-            if not channel.knows_clock_of(server) and not await channel.request(
-                server, partial(WriteValues, values=[])
-            ):
+            # The values are stamped with the server's time. The reply to an empty write tells that time.
+            time_request = partial(WriteValues, values=[])
+            if not channel.knows_clock_of(server) and not await channel.request(server, time_request):
                 return False
             page: dict[RegisterId, RetainedMessage] = {}
             values = []
@@ -293,7 +302,7 @@ class RetainedWriter:
             message.number,
             published_at_ms=message.timestamp,
             ordered_at_us=max(0, published_at_us + offset_ms * 1000),
-            ttl_ms=ttl[1] if ttl is not None and ttl[0] == message.number else 0,
+            ttl_ms=ttl.ttl_ms if ttl is not None and ttl.number == message.number else 0,
             classes=message.classes,
         )
 

@@ -68,7 +68,7 @@ class FrameHistory:
     """
 
     def __init__(self, runtime: NodeRuntime, announce: Callable[[tuple[str, ...]], None]) -> None:
-        """``announce`` sets ``publications`` in this node's record."""
+        """Create an empty history. ``announce`` sets ``publications`` in this node's record."""
         self.publications = ListedGroups(runtime, announce)
         # A change of a record reaches all members within this time. It is 0 in a small mesh, where nodes connect to
         # every publisher.
@@ -80,6 +80,7 @@ class FrameHistory:
         self._older = _Segment()
         # These frames are dropped, but have no marks yet.
         self._unmarked: list[HeldFrame] = []
+        # A mark is (time, first message number, group).
         self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
         self._last_marks: dict[str, tuple[float, int, str]] = {}
         self._newer_bytes = 0
@@ -150,7 +151,7 @@ class FrameHistory:
         self._last_marks.update(zip(last, map(_mark_of, last.values()), strict=True))
         if len(self._last_marks) > MAX_MARKED_GROUPS:
             newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
-            self._last_marks = {mark[2]: mark for mark in newest}
+            self._last_marks = {group: (at, first, group) for at, first, group in newest}
 
     @property
     def last_frame_at(self) -> float:

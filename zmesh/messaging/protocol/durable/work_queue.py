@@ -31,14 +31,15 @@ class WorkBacklog:
     """
 
     def __init__(self) -> None:
-        self.spans: dict[tuple[int, int, str], dict[SentSpan, None]] = {}  # committed ones, by sequence and target
-        self.assigned = AssignedWork()  # those of them that the agent's node has stored too
-        self.unfinished: Counter[int] = Counter()  # the messages in ``spans``, by agent
-        self.finished: Counter[int] = Counter()  # messages that have ended since ``update_prefetch``, by agent
-        self.is_draining = False  # the node leaves, so prefetch is unlimited
+        # Maps (agent, priority, target) to its committed spans.
+        self.spans: dict[tuple[int, int, str], dict[SentSpan, None]] = {}
+        self.assigned = AssignedWork()  # The agents' nodes have stored these spans too.
+        self.unfinished: Counter[int] = Counter()  # Counts each agent's messages in ``spans``.
+        self.finished: Counter[int] = Counter()  # Counts those that have ended since ``update_prefetch``.
+        self.is_draining = False  # While the node leaves, the prefetch is unlimited.
         self.awaited: set[int] = set()  # Older events wait for these members, so newer ones may not use their room.
-        self._reserved: Counter[int] = Counter()  # messages that are not committed yet, or are in a backlog
-        self._finished_before: Counter[int] = Counter()  # ``finished`` at the last ``update_prefetch``
+        self._reserved: Counter[int] = Counter()  # Counts the messages that are uncommitted, or in a backlog.
+        self._finished_before: Counter[int] = Counter()  # ``finished`` had these values in the previous period.
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished work items an agent has, with those that are not committed yet."""
@@ -64,8 +65,11 @@ class WorkBacklog:
 
     def spans_of(self, to_agent: int, priority: int, last: int = ANY_NUMBER) -> list[SentSpan]:
         """The spans of one sequence that begin up to the number ``last``, whatever their targets."""
-        of_sequence = (spans for key, spans in self.spans.items() if key[:2] == (to_agent, priority))
-        return [span for spans in of_sequence for span in takewhile(lambda span: span.first <= last, spans)]
+        found: list[SentSpan] = []
+        for (its_agent, its_priority, _), spans in self.spans.items():
+            if (its_agent, its_priority) == (to_agent, priority):
+                found += takewhile(lambda span: span.first <= last, spans)
+        return found
 
     def room(self, agent_id: int) -> int:
         """How many more messages a member of a queue may get now. It can be negative."""
@@ -95,8 +99,10 @@ class AssignedWork:
     """The spans that receiving nodes have stored and not finished, by sequence and in the order of their numbers."""
 
     def __init__(self) -> None:
-        self._stored: dict[OutboxKey, OrderedDict[SentSpan, str]] = {}  # each span with the node that stores it
-        self._ended: dict[OutboxKey, int] = {}  # all messages up to this number have ended
+        # For each sequence, this maps a span to the node that stores it.
+        self._stored: dict[OutboxKey, OrderedDict[SentSpan, str]] = {}
+        # All messages of a sequence up to this number have ended.
+        self._ended: dict[OutboxKey, int] = {}
 
     def __contains__(self, span: SentSpan) -> bool:
         return span in self._stored.get(span.sequence, ())
@@ -118,7 +124,8 @@ class AssignedWork:
         self._ended[key] = max(last, self._ended.get(key, 0))
         over = []
         while spans and next(iter(spans)).last <= last:
-            over.append(spans.popitem(last=False)[0])
+            span, _ = spans.popitem(last=False)
+            over.append(span)
         self._tidy(key)
         return over
 
@@ -165,18 +172,19 @@ class Reachability(enum.Enum):
     """Whether an agent can be reached."""
 
     PRESENT = "present"
-    ABSENT = "absent"  # the agent was closed, or its node has left, restarted, or was never known
-    SILENT = "silent"  # the agent's node is considered dead, but may only be cut off
+    ABSENT = "absent"  # The agent was closed, or its node has left, has restarted, or was never known.
+    SILENT = "silent"  # The agent's node is considered dead, but may only be cut off.
 
 
-ABSENT_S: Final = 2.0  # a node that restarts has registered its agents again by then
+# An absent agent keeps its work for this long. A node that restarts has registered its agents again by then.
+ABSENT_S: Final = 2.0
 
 
 class AbsenceTracker:
     """Tracks how long agents have been away."""
 
     def __init__(self, silent_s: float) -> None:
-        """``silent_s``: how long to wait for a silent node before its stored messages go elsewhere."""
+        """Create the tracker. A silent node keeps its stored messages for ``silent_s``."""
         self._silent_s = silent_s
         self._since: dict[int, float] = {}
 
@@ -201,8 +209,10 @@ def ranges_of(spans: Iterable[SentSpan]) -> list[tuple[int, int]]:
     """The numbers of one sequence's spans as ranges; adjacent ranges are joined."""
     found: list[tuple[int, int]] = []
     for span in sorted(spans):
-        if found and span.first <= found[-1][1] + 1:
-            found[-1] = found[-1][0], max(span.last, found[-1][1])
-        else:
-            found.append((span.first, span.last))
+        if found:
+            first, last = found[-1]
+            if span.first <= last + 1:
+                found[-1] = first, max(last, span.last)
+                continue
+        found.append((span.first, span.last))
     return found
