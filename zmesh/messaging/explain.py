@@ -24,6 +24,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
 
+# Each node has this long to answer.
 ANSWER_S: Final = 5.0
 
 _ADVICE: Final[dict[str, str]] = {
@@ -94,20 +95,23 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         return _ADVICE.get(self.cause, "")
 
     def __str__(self) -> str:
-        head = f"{self.state} ({self.cause})" if self.cause else self.state
-        known = [f"node {account.node_id}: {account.detail}" for account in self.accounts if account.detail]
-        trace = [f"trace {self.trace_id}"] if self.trace_id else []
-        return "; ".join([head, *known, *trace, *([self.advice] if self.advice else [])])
+        parts = [f"{self.state} ({self.cause})" if self.cause else self.state]
+        parts += [f"node {account.node_id}: {account.detail}" for account in self.accounts if account.detail]
+        if self.trace_id:
+            parts.append(f"trace {self.trace_id}")
+        if self.advice:
+            parts.append(self.advice)
+        return "; ".join(parts)
 
 
 async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id: object) -> Explanation:
     """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
     if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
         raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
-    accounts = [await _own(plane, message_id)]
-    others = _others(plane.runtime.node_id, registry, message_id)
+    accounts = [await _own_account(plane, message_id)]
+    others = _nodes_to_ask(plane.runtime.node_id, registry, message_id)
     accounts += await query_each(
-        partial(_asked, plane, rpc, message_id=message_id),
+        partial(_ask_node, plane, rpc, message_id=message_id),
         others,
         plane.runtime.with_min_wait(ANSWER_S),
         lambda name: NodeAccount(node_id=name, state=UNKNOWN, detail=NOT_ASKED),
@@ -115,33 +119,34 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
     return _conclude(message_id, accounts)
 
 
-def _others(own: str, registry: Registry, message_id: str) -> list[str]:
+def _nodes_to_ask(own: str, registry: Registry, message_id: str) -> list[str]:
     """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
     present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
     active = [node.node_id for node in present]
     identity = parse_message_id(message_id)
     if identity is None or identity.receiver not in registry.names():
-        named = []  # the message went to a group, most likely
+        # The message was probably published to a group.
+        named = []
     elif identity.sender != own and identity.sender not in active and own != identity.receiver:
         named = [identity.receiver]
     else:
         named = [identity.sender, identity.receiver]
     # Clients store nothing for other nodes, and most are about to leave.
-    keeping = [node.node_id for node in present if not node.is_client]
-    chosen = [node_id for node_id in active if node_id in named] if named else keeping
+    full_nodes = [node.node_id for node in present if not node.is_client]
+    chosen = [node_id for node_id in active if node_id in named] if named else full_nodes
     return [node_id for node_id in chosen if node_id != own]
 
 
-async def _own(plane: DataPlane, message_id: str) -> NodeAccount:
-    return _of_node(plane.runtime.node_id, await plane.message_reports.find(message_id))
+async def _own_account(plane: DataPlane, message_id: str) -> NodeAccount:
+    return _account_of(plane.runtime.node_id, await plane.message_reports.find(message_id))
 
 
-async def _asked(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:
+async def _ask_node(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:
     wait_s = plane.runtime.with_min_wait(ANSWER_S)
     try:
         async with asyncio.timeout(wait_s):
             report = await rpc.call(node_id, partial(AskMessageReport, message_id=message_id), MessageReport)
-            return _of_node(node_id, report)
+            return _account_of(node_id, report)
     except TimeoutError:
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
     except NetworkError as error:
@@ -157,23 +162,35 @@ def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | N
     if not is_durable_id(message_id):
         return None
     report = report_from_journal(path, message_id)
-    return None if report is None else _of_node(node_id, report)
+    return None if report is None else _account_of(node_id, report)
 
 
-def _of_node(node_id: str, report: MessageReport) -> NodeAccount:
-    _, state, cause, when_ms, detail, trace_id = msgspec.structs.astuple(report)
-    return NodeAccount(node_id=node_id, state=state, cause=cause, when_ms=when_ms, detail=detail, trace_id=trace_id)
+def _account_of(node_id: str, report: MessageReport) -> NodeAccount:
+    return NodeAccount(
+        node_id=node_id,
+        state=report.state,
+        cause=report.cause,
+        when_ms=report.when_ms,
+        detail=report.detail,
+        trace_id=report.trace_id,
+    )
 
 
 def _conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
+    """Combine the nodes' accounts. The one with the lowest rank is the most conclusive, and decides the state."""
+
     def rank(account: NodeAccount) -> int:
         if account.cause == LossCause.PEER_LOST:
-            return len(_RANKS)  # the sender does not know what became of it; the receiver may
+            # The sender does not know what happened to the message, but the receiver may.
+            return len(_RANKS)
         if account.cause == LossCause.DEAD_LETTER:
-            return -1  # it waits for the operator, whatever other nodes report
+            # A dead letter waits for the operator, whatever other nodes report.
+            return -1
         if account.state in _RANKS:
             return _RANKS.index(MessageState(account.state))
-        return len(_RANKS) + (1 if account.state != UNKNOWN else 2)
+        if account.state != UNKNOWN:
+            return len(_RANKS) + 1
+        return len(_RANKS) + 2
 
     best = min(accounts, key=rank)
     known = [account for account in accounts if account.state != UNKNOWN] or accounts

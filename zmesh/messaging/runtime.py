@@ -59,7 +59,8 @@ class NodeRuntime:
         self.wall_ns = transports.wall_ns
         self.node_id = node_id
         self.incarnation = incarnation
-        self.window_bytes = window_bytes  # how far a sender, or a publisher, may be ahead of its receivers
+        # A sender or publisher may be this far ahead of its receivers.
+        self.window_bytes = window_bytes
         self.max_message_bytes = max_message_bytes
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
@@ -67,7 +68,8 @@ class NodeRuntime:
         self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S  # Slow heartbeats slow down the whole control plane.
         self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
-        self.ended_jobs = {"done": 0, "failed": 0}  # the jobs that this node's workers have finished
+        # This node's workers count their finished jobs here.
+        self.ended_jobs = {"done": 0, "failed": 0}
         self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)

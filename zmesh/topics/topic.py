@@ -31,6 +31,7 @@ from zmesh.topics.backend import (
     RETAIN,
     BatchStream,
     EncodedEvent,
+    EventBatch,
     EventRejection,
     PublishOptions,
     SubscribeOptions,
@@ -437,12 +438,7 @@ class Subscription(Generic[T]):
             self._is_closed = True
             return
         self._report_at = stream.clock() + PROGRESS_INTERVAL_S
-        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
-        sources = []
-        for source in batch.sources or [(len(batch.events), "", 0, "")]:
-            event_count, *_ = source
-            sources += [source] * event_count
-        self._events.extend(zip(batch.events, sources, strict=True))
+        self._buffer_events(batch)
         if batch.is_first:
             self._agent_id = batch.agent_id
             self._starts += 1
@@ -459,6 +455,15 @@ class Subscription(Generic[T]):
                 "events, or with its own queue= to get every one, and publish with durable=True for outages"
             )
             self._warn(f"has missed {batch.missed:,} events, {FORBIDDEN_GAP if batch.was_forbidden else too_slow}")
+
+    def _buffer_events(self, batch: EventBatch) -> None:
+        """Queue each event of a batch together with its source."""
+        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
+        sources = []
+        for source in batch.sources or [(len(batch.events), "", 0, "")]:
+            event_count, *_ = source
+            sources += [source] * event_count
+        self._events.extend(zip(batch.events, sources, strict=True))
 
     def _warn(self, text: str) -> None:
         import logging  # Clients start faster without it.

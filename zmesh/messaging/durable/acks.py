@@ -60,11 +60,13 @@ class DurableBatchAcks:
         self._locator = locator
         self._link_to = link_to
         self._loopback = loopback
-        self.senders: dict[bytes, str] = {}  # maps each journal id to the node that last used that journal
+        # Each journal id maps to the node that last used that journal.
+        self.senders: dict[bytes, str] = {}
         self._open: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
         self._is_leaving = False
-        self._is_scheduled = False  # whether ``_send_all`` runs in the next tick
+        # While this is set, ``_send_all`` runs in the next tick.
+        self._is_scheduled = False
         self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
 
     def forget_senders(self, busy: Iterable[bytes]) -> None:
@@ -181,7 +183,8 @@ class DurableBatchAcks:
         for part in _parts(ack):
             self._transmit(route, encode_durable(part))
         if ack.acked:
-            link.flush_soonest()  # otherwise the ack would wait for the handlers of its messages
+            # Otherwise the ack would wait for the handlers of its messages.
+            link.flush_soonest()
 
     def send_letters(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
         """Send reports about dead letters to another node now."""
@@ -206,7 +209,8 @@ async def _send_large(route: Route, payload: bytes) -> None:
     try:
         await route.outbox.send_large(route, payload)
     except PeerLost:
-        return  # the batch is sent again, and acknowledged again
+        # The sender ships the batch again, and it is then acknowledged again.
+        return
 
 
 def _one_by_one(outcomes: list[DurableOutcome]) -> list[DurableOutcome]:
@@ -239,7 +243,8 @@ class WorkProgress:
     def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks, *, is_ephemeral: bool) -> None:
         self._machine = machine
         self._acks = acks
-        self._uncommitted: dict[tuple[int, int], SequenceKey] = {}  # dead letters, by row and number
+        # These dead letters await their commit. Each key is (row, message number).
+        self._uncommitted: dict[tuple[int, int], SequenceKey] = {}
         # The senders have yet to copy the dead letters with these numbers.
         self._uncopied: dict[SequenceKey, set[int]] = {}
         self.is_ephemeral = is_ephemeral

@@ -24,7 +24,8 @@ from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedS
 from zmesh.messaging.protocol.durable.receiver import COUNTED_AT_START, DurableReceiver
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
-RETRY_S: Final = 1.0  # the interval between attempts to use a failing disk
+# A failing disk is retried at this interval.
+RETRY_S: Final = 1.0
 GATHER_S: Final = 0.02  # A busy node batches its deletions for this long, so that most commits change fewer pages.
 # With this many uncommitted deletions, each further attempt is committed before its handler starts.
 MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2
@@ -63,7 +64,7 @@ class OutboxSpans:
         self.kept: dict[OutboxKey, dict[SentSpan, None]] = {}
         self._cached_bytes = 0
         self._to_delete: list[StoredSpan] = []  # These spans are deleted at the end of this tick.
-        # Acknowledged spans, to be deleted when ``GATHER_S`` has passed. None while no such timer runs.
+        # These acknowledged spans are deleted when ``GATHER_S`` has passed. The list is None while no timer runs.
         self._gathered: list[StoredSpan] | None = None
 
     def add(self, stored: StoredSpan) -> SentSpan:
@@ -162,7 +163,8 @@ class OutboxSpans:
         deleted = self._to_delete
         self._to_delete = []
         if deleted:
-            with suppress(JournalError):  # the node has left: these are sent again, and dropped as duplicates
+            # If the node has left, the next process sends these spans again, and they are dropped as duplicates.
+            with suppress(JournalError):
                 self.table.delete(deleted)
 
 
@@ -216,7 +218,8 @@ class InboxSpans:
 
     def ids_of(self, span: ReceivedSpan) -> list[str]:
         stored = self.by_row[span.row]
-        return stored.ids()[span.first - stored.first :][: span.length]
+        start = span.first - stored.first
+        return stored.ids()[start:][: span.length]
 
     def find(self, message_id: str) -> tuple[int, int] | None:
         """The agent of a message that has not ended, and its attempts so far. Searches all messages."""
@@ -248,7 +251,9 @@ class InboxSpans:
                 and row in self.by_row
                 and (ahead is stored or self._cached_bytes + ahead.payload_bytes <= CACHED_BYTES)
             ):
-                ahead.payloads = payloads[-(1 + ahead.last - ahead.first) :]  # the row may still have ended messages
+                # The row may still begin with messages that have ended.
+                remaining = 1 + ahead.last - ahead.first
+                ahead.payloads = payloads[-remaining:]
                 self._cached_bytes += ahead.payload_bytes
         return stored.row in found
 
@@ -266,9 +271,12 @@ class EndedMessages:
     """Messages that have ended, and are written in one transaction."""
 
     def __init__(self) -> None:
-        self.spans: list[StoredSpan] = []  # spans whose messages have all ended
-        self.shortened: dict[int, StoredSpan] = {}  # spans that have some messages left, by row
-        self.counted: list[int] = []  # rows whose attempts were counted
+        # All messages of these spans have ended.
+        self.spans: list[StoredSpan] = []
+        # These spans, keyed by row, have some messages left.
+        self.shortened: dict[int, StoredSpan] = {}
+        # The attempt counts in these rows are no longer needed.
+        self.counted: list[int] = []
         self.new_dead_letters: list[NewDeadLetter] = []
         self.count = 0
 
@@ -288,22 +296,28 @@ class InboxUpdates:
         self.table = table
         self._incidents = incidents
         self._progress = progress
-        self.is_leaving = False  # the node leaves, so a failed transaction is not repeated
+        # While the node is leaving, a failed transaction is not repeated.
+        self.is_leaving = False
         self._ended = EndedMessages()
-        self._attempts: dict[int, int] = {}  # unwritten attempt counts, by row
+        # These attempt counts, keyed by row, have yet to be written.
+        self._attempts: dict[int, int] = {}
         self._writing: EndedMessages | None = None
-        self._is_idle = asyncio.Event()  # nothing is being written
+        # The event is set while no deletion is being written.
+        self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._is_scheduled = False
-        self._is_gathering = False  # true for ``GATHER_S`` after a write was submitted
-        self.uncommitted = 0  # the number of ended messages whose deletion is not committed
+        # After each write, further changes are gathered for ``GATHER_S``.
+        self._is_gathering = False
+        # This many messages have ended, but their deletion is not committed.
+        self.uncommitted = 0
 
     def ended(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts | None, *, is_over: bool) -> None:
         """Record messages that have ended or become dead letters. ``is_over`` means that their row has none left."""
         count = span.length
         self.uncommitted += count
         self._ended.count += count
-        if not is_over and span.first > stored.first:  # their row stays, and the next process must skip them
+        if not is_over and span.first > stored.first:
+            # Their row stays, so mark them for the next process to skip.
             for number in range(span.first, span.last + 1):
                 self.count(stored, number, ENDED)
         else:
@@ -344,7 +358,8 @@ class InboxUpdates:
         stored.attempts |= dict.fromkeys(range(span.first, span.last + 1), attempt)
         attempts = {stored.row_of(number): attempt for number in range(span.first, span.last + 1)}
         for row in attempts:
-            self._attempts.pop(row, None)  # an earlier count must not be written after this one
+            # An earlier count must not be written after this one.
+            self._attempts.pop(row, None)
         while True:
             try:
                 await wait_for_callback(lambda done: self.table.record_attempts(attempts, done))

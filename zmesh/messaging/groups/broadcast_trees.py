@@ -52,10 +52,10 @@ GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 # A new node that receives the handshake message HELLO or ANSWER ignores all earlier broadcasts. If the node must get
 # those broadcasts too, its neighbour uses this table to send another kind of message instead.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
-# This is the timeout for the first connections to neighbours. It is long, because all nodes may be connecting at once.
+# The first connections to neighbours have a long timeout, because all nodes may be connecting at once.
 FIRST_TRY_S: Final = 3.0
-# This is how long a new node waits to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in
-# use. If none makes contact in time, the new node assumes that nothing has been broadcast yet.
+# A new node waits this long to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in use.
+# If none makes contact in time, the new node assumes that nothing has been broadcast yet.
 GREETED_S: Final = 10.0
 
 
@@ -117,9 +117,11 @@ class BroadcastTrees:
         # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
         # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
         self._unverified: dict[str, str] = {}
-        # This is the flow control credit of the frame that is currently being received or published.
+        # While a frame is being received or published, its flow control credit is kept here.
         self._credit: SharedCredit | None = None
-        self._encoded: tuple[Gossip, bytes] | None = None
+        # The latest frame is encoded only once for all neighbours.
+        self._last_gossip: Gossip | None = None
+        self._last_gossip_bytes = b""
         dispatcher.register(self.receive, Kind.TREE)
 
     # -- members of the mesh -------------------------------------------------------------------------------------------
@@ -172,7 +174,8 @@ class BroadcastTrees:
         ``positions`` says where to continue for each peer, as (node id, incarnation, next expected message number).
         """
         self.is_on = True
-        self._runtime.timers.add(self.tick)  # any frame may acknowledge broadcasts, or give a neighbour room
+        # Tick after all input, because any frame may acknowledge broadcasts or give a neighbour room.
+        self._runtime.timers.add(self.tick)
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
@@ -418,14 +421,15 @@ class BroadcastTrees:
         if not isinstance(message, Gossip):
             neighbour.push(encode_tree(message), None, None)
             return
-        if self._encoded is None or self._encoded[0] is not message:
+        if self._last_gossip is not message:
             data: SignedFrame = message.frame.data
             if not data.signature:
                 data.signature = self.signer.sign(data.published)
-            self._encoded = message, encode_tree(message)
+            self._last_gossip_bytes = encode_tree(message)
+            self._last_gossip = message
         is_own = message.frame.origin == self._runtime.node_id
         own = self._own.get(message.frame.first) if is_own else None
-        neighbour.push(self._encoded[1], self._credit, own)
+        neighbour.push(self._last_gossip_bytes, self._credit, own)
 
     def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
         """Deliver a frame to the local agents, and hold ``credit`` until they have handled the frame."""
@@ -454,11 +458,14 @@ class BroadcastTrees:
         )
 
     def _origin_of(self, node_id: str, incarnation: int) -> Origin:
-        known = self._origins.get(node_id)
-        if known is None or known[0] != incarnation:
-            prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
-            known = self._origins[node_id] = incarnation, Origin(node_id, prefix, None)
-        return known[1]
+        if node_id in self._origins:
+            known_incarnation, origin = self._origins[node_id]
+            if known_incarnation == incarnation:
+                return origin
+        prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
+        origin = Origin(node_id, prefix, None)
+        self._origins[node_id] = incarnation, origin
+        return origin
 
 
 # -- the credit of a frame that is passed on ---------------------------------------------------------------------------
@@ -559,18 +566,19 @@ class OwnFrame:
         self._given_up: dict[Outbox, int] = {}
         self._has_any_ack = False
 
-    def waits(self) -> None:
+    def on_queued(self) -> None:
         """Count one more link that will send the frame."""
         self._waiting += 1
 
-    def left(self, sent: tuple[Outbox, int] | None) -> None:
+    def on_dequeued(self, sent: tuple[Outbox, int] | None) -> None:
         """Record that the frame is no longer queued on one link.
 
         ``sent`` is a (link, record number) pair if the frame was sent, or None if it was dropped.
         """
         self._waiting -= 1
         if sent is not None:
-            self._sent[sent[0]] = sent[1]
+            link, number = sent
+            self._sent[link] = number
 
     def lost(self, link: Outbox) -> None:
         """Stop waiting for an acknowledgement on ``link``."""
@@ -581,12 +589,12 @@ class OwnFrame:
         """Whether a neighbour has the frame, and no other acknowledgement is expected."""
         for link, number in list(self._sent.items()):
             is_acknowledged = link.is_acknowledged(number)
-            self._has_any_ack |= is_acknowledged
+            if is_acknowledged:
+                self._has_any_ack = True
             if is_acknowledged or link.closed is not None:
                 del self._sent[link]
-        self._has_any_ack = self._has_any_ack or any(
-            link.is_acknowledged(number) for link, number in self._given_up.items()
-        )
+        if not self._has_any_ack:
+            self._has_any_ack = any(link.is_acknowledged(number) for link, number in self._given_up.items())
         return self._has_any_ack and not self._sent and not self._waiting
 
 
@@ -667,7 +675,7 @@ class NeighbourLink:
 
     def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
-        # This is true while sending is paused, because the neighbour has stopped accepting messages.
+        # Sending is paused while the neighbour accepts no messages.
         self.is_held_back = False
         self._runtime = runtime
         self._route = Route(link, Kind.TREE, 0, 0, 0, 0, 0)
@@ -679,12 +687,12 @@ class NeighbourLink:
     def push(self, payload: bytes, credit: SharedCredit | None, own: OwnFrame | None) -> None:
         """Send a message now if possible, or else add it to the queue."""
         if own is not None:
-            own.waits()
+            own.on_queued()
         link = self.link
         if not self._queue and not self._is_busy and len(payload) <= INLINE_BYTES and link.budget > 0:
             number = link.append(self._route, payload)
             if own is not None:
-                own.left((link, number))
+                own.on_dequeued((link, number))
             return
         if not self._queue:
             self._progress_at = self._runtime.clock()
@@ -701,7 +709,8 @@ class NeighbourLink:
                 waiting = self._queue[0]
                 sent = self.link, await self._send(waiting.payload)
                 self._progress_at = self._runtime.clock()
-                if self._queue and self._queue[0] is waiting:  # the queue may have been cleared during the send
+                # The queue may have been cleared during the send.
+                if self._queue and self._queue[0] is waiting:
                     self._queue.popleft()
                     _finish(waiting, sent)
         except PeerLost:
@@ -756,4 +765,4 @@ def _finish(waiting: _Waiting, sent: tuple[Outbox, int] | None) -> None:
     if waiting.credit is not None:
         waiting.credit.release()
     if waiting.own is not None:
-        waiting.own.left(sent)
+        waiting.own.on_dequeued(sent)

@@ -99,16 +99,16 @@ class ConflatedFeed:
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
-        # This is true while the publisher is waiting for this node to request the next batch.
+        # After each batch, the publisher waits for this node to request the next.
         self.needs_request = False
         # While a refresh request is unanswered, this lists the subjects for which it asks for newer messages.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
-        # This is the estimated round-trip time to the publisher. A message counts as fresh for at least this long,
-        # because asking for a newer one would take longer than the message has waited.
+        # A message counts as fresh for at least the estimated round-trip time to the publisher, because asking for a
+        # newer one would take longer than the message has waited.
         self.rtt_s = 0.0
-        # This is the usual difference between a batch's send time (publisher's clock) and arrival time (local clock).
-        # If a batch takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
+        # A batch's arrival time (local clock) usually differs from its send time (publisher's clock) by this much. If a
+        # batch takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
         self.delay_ms = 0
 
 
@@ -170,7 +170,7 @@ class ConflatingSubscriber:
         # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
         # ``FAIRNESS_INTERVAL``, the lowest priority goes first, to prevent starvation.
         self._overtaken = 0
-        # This is true while delivery waits for the publisher to answer a request for newer messages.
+        # Delivery pauses until the publisher answers a refresh request.
         self._awaits_refresh = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -271,6 +271,7 @@ class ConflatingSubscriber:
             if not is_urgent and not (is_ready and self._ensure_fresh(feed, pending, subject)):
                 return False
             del pending.fresh_at[subject]
+            # Move the feed to the end, so that the feeds take turns.
             by_feed[feed] = by_feed.pop(feed)
             self._deliver(feed, pending.waiting.take(subject), in_flight)
             return True
@@ -313,7 +314,8 @@ class ConflatingSubscriber:
             feed.refresh_sent_at = now
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.refreshing))
         wait_s = feed.refresh_sent_at + REFRESH_TIMEOUT_S - now
-        if wait_s <= 0.001:  # a timer may be a millisecond early
+        # A timer may fire a millisecond early.
+        if wait_s <= 0.001:
             return True
         if self._timer is not None:
             self._timer.cancel()
@@ -326,7 +328,8 @@ class ConflatingSubscriber:
         node_id = feed.node_id
         group = message.group
         if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
-            return  # the agent has left the group
+            # The agent has left the group.
+            return
         access = runtime.access
         # Check again, because the policy may have changed while the message waited. A result of None means that the
         # sender is no longer known, which is no reason to drop its message.
@@ -345,7 +348,8 @@ class ConflatingSubscriber:
         record = RetainedMessage(
             message.number, message.timestamp, message.from_agent, message.key, message.payload, message.encoding
         )
-        if (opened := opened_record(runtime, origin, record)) is None:
+        opened = opened_record(runtime, origin, record)
+        if opened is None:
             return
         messages = with_priority(retained_messages([opened], origin), feed.priority)
         if message.trace is not None:
@@ -354,7 +358,10 @@ class ConflatingSubscriber:
         credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
         self._passed_over = 0
         self.served_at = runtime.clock()
-        self._overtaken = self._overtaken + 1 if any(self._pending[: feed.priority]) else 0
+        if any(self._pending[: feed.priority]):
+            self._overtaken += 1
+        else:
+            self._overtaken = 0
         batch = Batch(
             messages, 1, in_flight, None, credit_bytes, None, priority=feed.priority, trace=message.trace or NO_TRACE
         )
@@ -458,9 +465,8 @@ class ConflatingSubscribers:
         method wakes the remaining subscribers, so that one of them requests the batch.
         """
         subscribers = self.by_topic[topic]
-        self._own.subscribe(
-            self._runtime.node_id, topic, next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
-        )
+        only_agent_id = next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
+        self._own.subscribe(self._runtime.node_id, topic, only_agent_id)
         for feeds in self._feeds.values():
             for feed in feeds.values():
                 if feed.topic == topic and feed.needs_request:
@@ -558,7 +564,8 @@ class ConflatingSubscribers:
         topic = round_.topic
         now = self._runtime.clock()
         if topic not in self.by_topic:
-            return  # the last agent has just left the group
+            # The last agent has just left the group.
+            return
         may_publish = runtime.access.may_publish
         if now < known_by and any(may_publish(node_id, m.group, m.from_agent) is None for m in round_.messages):
             # The policy needs the sender's registry record, which has not arrived yet. Retry until ``known_by``.
@@ -577,9 +584,10 @@ class ConflatingSubscribers:
             feed.needs_request = True
             feed.delay_ms = min(feed.delay_ms, delay_ms)
             feed.rtt_s *= RTT_DECAY
+        fresh_at = now - (delay_ms - feed.delay_ms) / 1000
         for subscriber in self.by_topic[topic]:
             wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
-            subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), now - (delay_ms - feed.delay_ms) / 1000)
+            subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), fresh_at)
             subscriber.confirm(feed, confirmed, now)
 
     def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:

@@ -184,9 +184,8 @@ class LargeMessages:
         try:
             with suppress(PeerLost):
                 link = self._links.link_to_node(node_id)
-                await link.acknowledged(
-                    await self._unicast.send(link, LargeRepair(frame.head), frame.body, frame.priority)
-                )
+                number = await self._unicast.send(link, LargeRepair(frame.head), frame.body, frame.priority)
+                await link.acknowledged(number)
         finally:
             sizes = self._in_flight[node_id, topic]
             del sizes[key]
@@ -207,4 +206,8 @@ class LargeMessages:
         before = self._acked
         links = self._links.by_node
         self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._in_flight if node_id in links}
-        return [one for one in self._in_flight if self._acked.get(one[0], 0) != before.get(one[0], 0)]
+        return [
+            (node_id, topic)
+            for node_id, topic in self._in_flight
+            if self._acked.get(node_id, 0) != before.get(node_id, 0)
+        ]

@@ -67,12 +67,14 @@ class DataPlane:
         self.links = LinkTable(
             self.runtime, self.dispatcher, idle_link_s=idle_link_s, find=find, peer_disconnected=peer_disconnected
         )
-        self.local = LocalOutbox(self.runtime, self.dispatcher)  # what agents of this node send to each other
+        # Agents of this node send to each other through the local outbox.
+        self.local = LocalOutbox(self.runtime, self.dispatcher)
         self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
         self._inbound = transports.new_inbound(self.links)
         for check in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
             self.runtime.timers.add(check)
-        self.runtime.timers.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
+        # No deadline of a link is shorter than this interval.
+        self.runtime.timers.add(self.links.tick, PROBE_WAIT.first_s / 2)
         self.runtime.timers.on_fire.append(self.requests.record_delay)
 
     def start(self) -> None:

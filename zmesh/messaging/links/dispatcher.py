@@ -118,6 +118,7 @@ class RecordDispatcher:
         ``credit_window`` when it finishes.
         """
         kind = record_group.kind
+        # Only messages, requests, streams and queued messages go to a mailbox.
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
             if kind <= FAILURE:
                 self.requests.deliver(outbox, record_group, first, timestamp)
@@ -130,11 +131,8 @@ class RecordDispatcher:
                     return held
             self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
-        if (
-            outbox.origin.node_id,
-            record_group.from_agent,
-            record_group.to_agent,
-        ) not in self._admitted or kind is QUEUED:
+        path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
+        if path not in self._admitted or kind is QUEUED:
             waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if waiting is not None:
                 return waiting

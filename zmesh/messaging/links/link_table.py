@@ -333,7 +333,10 @@ class LinkTable:
             elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
                 self._rest(link, due)
             first = min(first, due)
-        return min(first, self._rest_ends[0][0]) if self._rest_ends else first
+        if self._rest_ends:
+            first_rest_end, _ = self._rest_ends[0]
+            first = min(first, first_rest_end)
+        return first
 
     def _rest(self, link: Link, until: float) -> None:
         link.is_resting = True
@@ -343,8 +346,11 @@ class LinkTable:
             heappush(self._rest_ends, (until, link.node_id))
 
     def _end_rests(self, now: float) -> None:
-        while self._rest_ends and self._rest_ends[0][0] <= now:
-            _, node_id = heappop(self._rest_ends)
+        while self._rest_ends:
+            until, node_id = self._rest_ends[0]
+            if until > now:
+                break
+            heappop(self._rest_ends)
             self._rests_until.pop(node_id, None)
             link = self.by_node.get(node_id)
             if link is not None and link.is_resting:
@@ -361,7 +367,8 @@ class LinkTable:
             self._awake.pop(link, None)
             self._busy.pop(link, None)
             self._rests_until.pop(node_id, None)
-            if len(self._rest_ends) > 2 * len(self._rests_until):  # most entries are those of closed links
+            # Rebuild the heap once most of its entries belong to closed links.
+            if len(self._rest_ends) > 2 * len(self._rests_until):
                 self._rest_ends = sorted((until, peer) for peer, until in self._rests_until.items())
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.

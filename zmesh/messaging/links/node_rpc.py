@@ -88,7 +88,8 @@ class NodeRpc:
         self._tickets = count(1)
         # These calls are waiting for a reply. Each key is (id of the called node, reply type, ticket).
         self.pending: dict[tuple[str, type, int], _PendingCall] = {}
-        self._pool: dict[str, None] = {}  # the least recently called node first
+        # The least recently called node comes first.
+        self._pool: dict[str, None] = {}
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
         plane.dispatcher.register_control(ReleaseConnection, self._handle_release)
@@ -155,9 +156,11 @@ class NodeRpc:
     def _trim_pool(self) -> None:
         if len(self._pool) > MAX_QUERIED:
             in_use = {called for called, _, _ in self.pending}
-            for unused in [name for name in self._pool if name not in in_use][: len(self._pool) - MAX_QUERIED]:
-                del self._pool[unused]
-                self._release(unused)
+            unused = [node_id for node_id in self._pool if node_id not in in_use]
+            excess = len(self._pool) - MAX_QUERIED
+            for node_id in unused[:excess]:
+                del self._pool[node_id]
+                self._release(node_id)
 
     def _release(self, node_id: str) -> None:
         """Close the connections to and from a node. An earlier version closes its own only after ``idle_link_s``."""
@@ -165,7 +168,8 @@ class NodeRpc:
         node = self._registry.table.nodes.get(node_id)
         if link is None or node is None:
             return
-        if link.has_only_queries and not link.is_idle():  # it would try to deliver the last query for ever
+        if link.has_only_queries and not link.is_idle():
+            # End the session, or the link would try to deliver the last query forever.
             link.release()
             self._links.close(node_id, f"node {node_id} did not answer a query")
         elif link.transport.is_open:
@@ -183,7 +187,8 @@ class NodeRpc:
         call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
         if (link := self._links.get(outbox.origin.node_id)) is not None:
             link.query_records += 1
-            link.renew_release()  # a reply that comes after its timeout is no new use of the connection
+            # A reply that comes after its timeout does not count as a new use of the connection.
+            link.renew_release()
         if call is None or call.future.done():
             return
         if call.on_part is None or call.on_part(reply):

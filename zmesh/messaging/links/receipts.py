@@ -32,8 +32,10 @@ from zmesh.messaging.runtime import NodeRuntime
 
 T = TypeVar("T")
 FORGOTTEN: Final = "forgotten"
-MAX_REFUSED: Final = 10_000  # refused messages of one session; the oldest are forgotten
-MAX_SESSIONS: Final = 1000  # sessions that are over whose last numbers are remembered
+# A session remembers this many refused messages, and forgets the oldest.
+MAX_REFUSED: Final = 10_000
+# The last record numbers of this many ended sessions are remembered.
+MAX_SESSIONS: Final = 1000
 
 
 class DeliveryProgress(Protocol):
@@ -45,13 +47,13 @@ class DeliveryProgress(Protocol):
         """Whether the message has left."""
 
     def sent(self, number: int) -> Awaitable[None]:
-        """Wait until it has."""
+        """Wait until the message has left."""
 
     def is_acknowledged(self, number: int) -> bool:
         """Whether every receiving node has the message."""
 
     def acknowledged(self, number: int) -> Awaitable[None]:
-        """Wait until it has."""
+        """Wait until every receiving node has the message."""
 
     def handled(self, number: int) -> Awaitable[None]:
         """Wait until a handler has returned."""
@@ -67,7 +69,8 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     _sender: DeliveryProgress
     _number: int
     _given_id: str = ""
-    _outcome: str = ""  # the result of ``handled``
+    # ``handled`` stores its result here.
+    _outcome: str = ""
 
     @property
     def message_id(self) -> str:
@@ -95,7 +98,8 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
         """Why the message has failed, as far as this node knows: a ``LossCause``, or empty if it has not."""
         if self._outcome and self._outcome != HANDLED:
             return self._outcome
-        return str(self._sender.cause_of(self._number))  # a plain text, not a ``LossCause``
+        # Return a plain string, not a member of ``LossCause``.
+        return str(self._sender.cause_of(self._number))
 
     async def sent(self, timeout_s: float | None = None) -> None:
         """Wait until the message has left this node. Raises ``PeerLost``, ``MessageFailed`` or ``RequestTimeout``."""
@@ -148,10 +152,10 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
 
 
 class OutcomeListener(Protocol):
-    """Wants the outcomes of many messages, without a task or a future for each: see ``DeliveryStatus.ask``."""
+    """Receives the outcomes of many messages, without a task or a future for each (see ``DeliveryStatus.ask``)."""
 
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
-        """Take the outcome of these messages, which may be those of others."""
+        """Receive the outcome of these messages. Another listener may have asked for them."""
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
         """Handle the end of the session."""
@@ -175,9 +179,10 @@ class DeliveryStatus:
         self._thread = LoopThread(runtime.loop)
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
-        # False until its node has shown it, which earlier versions never do.
-        self._takes_counts: dict[Outbox, bool] = {}
-        self._unreported: dict[Outbox, list[int]] = {}  # handled in this tick of the loop, and asked for with a count
+        # A peer counts as supporting requests for ranges once it has answered one. Earlier versions never do.
+        self._supports_ranges: dict[Outbox, bool] = {}
+        # These messages were handled in this tick of the loop, and are reported together as ranges.
+        self._unreported: dict[Outbox, list[int]] = {}
 
     # -- the sender ----------------------------------------------------------------------------------------------------
 
@@ -196,28 +201,31 @@ class DeliveryStatus:
             await future
         finally:
             futures.remove(future)
-            if not futures and asked.get(number) is futures:  # else others have asked since
+            # A different list belongs to receipts that have asked since.
+            if not futures and asked.get(number) is futures:
                 del asked[number]
 
     def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
         """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
-        if outbox not in self._takes_counts:
-            self._takes_counts[outbox] = False
-            outbox.send_control(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
-        if not self._takes_counts[outbox]:
+        if outbox not in self._supports_ranges:
+            self._supports_ranges[outbox] = False
+            # Probe whether the peer supports ranges. No record has the number 0, so the answer comes at once.
+            outbox.send_control(AskOutcome(0, 1))
+        if not self._supports_ranges[outbox]:
             for number in numbers:
                 outbox.request_outcome(number)
         elif outbox.origin.node_id == self._runtime.node_id:
-            for span in _spans(numbers):  # behind the delivery, which is scheduled
-                self._runtime.loop.call_soon(self._answer_for, outbox, span)
+            # Answer after the local delivery, which is already scheduled.
+            for run in _ranges(numbers):
+                self._runtime.loop.call_soon(self._answer_for, outbox, run)
         else:
-            for span in _spans(numbers):
-                outbox.send_control(AskOutcome(span.start, len(span)))
+            for run in _ranges(numbers):
+                outbox.send_control(AskOutcome(run.start, len(run)))
 
     def receive_outcome(self, outbox: Outbox, control: OutcomeReport) -> None:
         """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
-        if control.count and outbox in self._takes_counts:
-            self._takes_counts[outbox] = True
+        if control.count and outbox in self._supports_ranges:
+            self._supports_ranges[outbox] = True
         numbers = range(control.number, control.number + (control.count or 1))
         for listener in self.listeners:
             listener.on_outcomes(outbox, numbers, control.outcome, control.detail)
@@ -246,15 +254,15 @@ class DeliveryStatus:
         """Repeat the open questions, which the peer has forgotten."""
         for number in self.waiting.get(outbox, ()):
             outbox.request_outcome(number)
-        if not self._takes_counts.get(outbox, True):
-            del self._takes_counts[outbox]
+        if not self._supports_ranges.get(outbox, True):
+            del self._supports_ranges[outbox]
         for listener in self.listeners:
             if numbers := list(listener.unanswered(outbox)):
                 self.ask(outbox, numbers)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
-        self._takes_counts.pop(outbox, None)
+        self._supports_ranges.pop(outbox, None)
         for listener in self.listeners:
             listener.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
@@ -287,7 +295,8 @@ class DeliveryStatus:
             are_open = self._mailboxes.handlers.open_among(origin, numbers)
             _report_handled(outbox, [number for number in numbers if number not in are_open])
             for number in sorted(are_open):
-                if (origin, number) not in losses.watched:  # one answer is enough, however often a peer asks
+                # One answer is enough, however often a peer asks.
+                if (origin, number) not in losses.watched:
                     losses.watched.add(origin, number, partial(self._report_one, outbox, number))
         else:
             for number in numbers:
@@ -332,11 +341,11 @@ class DeliveryStatus:
 
 def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
     if outbox.closed is None:
-        for span in _spans(numbers):
-            outbox.send_control(OutcomeReport(span.start, HANDLED, "", len(span)))
+        for run in _ranges(numbers):
+            outbox.send_control(OutcomeReport(run.start, HANDLED, "", len(run)))
 
 
-def _spans(numbers: Iterable[int]) -> Iterator[range]:
+def _ranges(numbers: Iterable[int]) -> Iterator[range]:
     """The numbers as ranges, each of at most ``MAX_ASKED``."""
     start = stop = 0
     for number in numbers:
@@ -356,7 +365,9 @@ def failure_of(outbox: Outbox, number: int, outcome: str, detail: str) -> Messag
 
 def message_failure(message_id: str, cause: str, detail: str) -> MessageFailed:
     """The error for a message that was not handled, and never will be."""
-    return (MessageRefused if cause == LossCause.REFUSED else MessageFailed)(message_id, cause, detail)
+    if cause == LossCause.REFUSED:
+        return MessageRefused(message_id, cause, detail)
+    return MessageFailed(message_id, cause, detail)
 
 
 def check_refused(outbox: Outbox, number: int) -> None:
@@ -369,8 +380,10 @@ class EndedSessions:
     """The last numbers of sessions that are over, by the prefix of their message ids."""
 
     def __init__(self) -> None:
-        self._sent: dict[str, int] = {}  # every number below was acknowledged
-        # Every number below has arrived. The origin lives for as long as one of its messages waits or is being handled.
+        # All records below these numbers were acknowledged.
+        self._sent: dict[str, int] = {}
+        # All records below these numbers have arrived. The origin lives as long as one of its messages is queued or
+        # being handled.
         self._received: dict[str, tuple[int, ref[Origin]]] = {}
 
     def sending_ended(self, prefix: str, acknowledged_below: int) -> None:

@@ -24,7 +24,8 @@ MAX_STREAK: Final = 64  # A streak is a run of consecutive messages to the same 
 EVENNESS: Final = 4
 # A gap of this length between sends counts as a pause. Waits for credit are normally shorter.
 PAUSE_S: Final = 0.1
-UNLIMITED_STREAK: Final = 1 << 30  # the length of a streak if the routing key alone determines the agent
+# A streak has this length if the routing key alone determines the agent.
+UNLIMITED_STREAK: Final = 1 << 30
 
 
 class MessageRoutes:
@@ -58,7 +59,9 @@ class MessageRoutes:
             check_destination(to)
             found = self.by_capability.get(to)
             return None if found is None else found.send(payload, options, trace)
-        route = (self.by_agent.get(to) if trace is None else None) or self._traced.get(to)
+        route = self.by_agent.get(to) if trace is None else None
+        if route is None:
+            route = self._traced.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
@@ -66,10 +69,14 @@ class MessageRoutes:
             route = message_route(outbox, from_agent, to, options, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
-        (self.by_agent if trace is None else self._traced)[to] = route
+        if trace is None:
+            self.by_agent[to] = route
+        else:
+            self._traced[to] = route
         if label is None:
             return Receipt(outbox, outbox.append(route, payload))
-        return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
+        message_id, _ = label
+        return Receipt(outbox, outbox.append_labelled(route, payload, label), message_id)
 
     def send_sealed(self, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt | None:
         """Seal and append a message with the same options as the last. Returns None if it needs the slow path."""
@@ -85,7 +92,10 @@ class MessageRoutes:
 
     def remember(self, route: Route) -> None:
         """Cache the route of a message that is addressed to an agent id."""
-        (self.by_agent if route.trace is None else self._traced)[route.to_agent] = route
+        if route.trace is None:
+            self.by_agent[route.to_agent] = route
+        else:
+            self._traced[route.to_agent] = route
 
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Create the cached route to a capability, unless it exists."""
@@ -105,7 +115,8 @@ def take_room(route: Route) -> bool:
     """Return whether a message can be sent now. If its mailbox is full, charge it to the receiver's allowance."""
     outbox = route.outbox
     if outbox.budget <= 0 and outbox.closed is None:
-        outbox.flush()  # perhaps only the frame is full, and there is credit
+        # The budget also runs out when only the frame is full. Sending the frame then renews it.
+        outbox.flush()
     full_mailbox = outbox.full_mailboxes.get(route.to_agent)
     return outbox.budget > 0 and (full_mailbox is None or full_mailbox.may_send(route.priority))
 
@@ -125,13 +136,13 @@ class CapabilityRoute:
         "_destination",
         "_from_agent",
         "_is_counted",
-        "_left",
+        "_left_in_streak",
         "_max_bytes",
         "_route",
         "_router",
         "_routes",
-        "_sent",
-        "_streak",
+        "_sent_since_pause",
+        "_streak_length",
     )
 
     def __init__(self, router: Router, from_agent: int, capability: Capability, max_bytes: int) -> None:
@@ -143,8 +154,10 @@ class CapabilityRoute:
         self._routes: dict[Destination, Route] = {}
         self._destination: Destination | None = None
         self._route: Route | None = None
-        self._streak = self._left = 0  # the length of the current streak, and how much of it is left
-        self._sent = 0  # messages sent since the last pause, excluding the current streak
+        self._streak_length = 0
+        self._left_in_streak = 0
+        # The current streak is added to this count only when it ends.
+        self._sent_since_pause = 0
         self._chosen_at = 0.0
 
     def send(self, payload: bytes, options: SendOptions, trace: TraceHeaders | None) -> Receipt | None:
@@ -157,7 +170,7 @@ class CapabilityRoute:
         route = self._route
         if (
             route is None
-            or not self._left
+            or not self._left_in_streak
             or route.payloads is None
             or route.options != options
             or route.trace is not trace
@@ -166,7 +179,7 @@ class CapabilityRoute:
         outbox = route.outbox
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
-        self._left -= 1
+        self._left_in_streak -= 1
         payloads = route.payloads
         if payloads is None:
             payloads = outbox.open_record_group(route)
@@ -189,22 +202,22 @@ class CapabilityRoute:
         self._route = route
         self._routes[destination] = route
         if self._capability.choice in KEYED:
-            self._streak = UNLIMITED_STREAK
+            self._streak_length = UNLIMITED_STREAK
         else:
             now = self._router.clock()
             if now - self._chosen_at > PAUSE_S:
-                self._sent = 0
+                self._sent_since_pause = 0
             self._chosen_at = now
-            self._streak = min(1 + self._sent // (EVENNESS * len(self._routes)), MAX_STREAK)
-        self._left = self._streak
+            self._streak_length = min(1 + self._sent_since_pause // (EVENNESS * len(self._routes)), MAX_STREAK)
+        self._left_in_streak = self._streak_length
         return route
 
     def _end_streak(self) -> None:
         """Count what was sent since the last choice as outstanding, until it is acknowledged."""
         destination = self._destination
         route = self._route
-        count = self._streak - self._left
-        self._sent += count
+        count = self._streak_length - self._left_in_streak
+        self._sent_since_pause += count
         if self._is_counted and count and destination is not None and route is not None:
             self._router.sent(destination, route.outbox, route.outbox.next_record - 1, count)
-        self._streak = self._left = 0
+        self._streak_length = self._left_in_streak = 0

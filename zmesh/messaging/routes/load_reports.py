@@ -41,7 +41,7 @@ class LoadReports:
 
     def _report(self, now: float) -> float:
         loads = ((agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable())
-        busiest = nlargest(MAX_LOADS, loads, key=lambda one: (one[1], -one[0]))
+        busiest = nlargest(MAX_LOADS, loads, key=_busiest_then_lowest_id)
         current = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
         if current != self._reported:
             self._reported = current
@@ -60,3 +60,8 @@ class LoadReports:
             return 0
         mailbox = self._mailboxes[agent_id]
         return mailbox.running + mailbox.queued
+
+
+def _busiest_then_lowest_id(entry: tuple[int, int]) -> tuple[int, int]:
+    agent_id, load = entry
+    return load, -agent_id

@@ -131,7 +131,7 @@ class Requester:
         the callback must arrange for ``self.routes`` to be cleared when the mesh changes.
         """
         self.agent_id = agent_id
-        # Routes are cached by agent, settings and ttl, until the mesh changes.
+        # Routes are cached by (agent id, settings, TTL in ms, whether a job sends), until the mesh changes.
         self.routes: dict[tuple[int, RequestSettings, int, bool], Route] = {}
         self.runtime = plane.runtime
         self.requests = plane.requests
@@ -161,7 +161,10 @@ class Requester:
         If the router picked the agent, pass the router's choice as ``chosen``. The router then learns whether the
         request succeeded.
         """
-        followed = request = has_failed = None
+        followed = None
+        request = None
+        # The outcome stays None if it says nothing about the agent's health, as after a cancellation.
+        has_failed = None
         if on_progress is not None or settings.idle_s < inf:
             followed = FollowedRequest(self.requests.clock() + timeout_s, settings.idle_s, on_progress, None, timeout_s)
         was_probe = chosen is not None and self.router.begin(chosen)
@@ -176,7 +179,8 @@ class Requester:
                 self.requests.give_up(request)
             raise
         except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent) as error:
-            has_failed = None if is_callers_error(error) else True
+            if not is_callers_error(error):
+                has_failed = True
             raise
         finally:
             if followed is not None and request is not None:
@@ -193,7 +197,8 @@ class Requester:
         """Try to send a request immediately over a cached route. Returns None if the caller must use ``open``."""
         ttl_ms, min_s, max_s = self._last_ttl
         job_work = JOB_WORK.get()
-        route = self.routes.get((to, settings, ttl_ms, job_work is not None and job_work.is_active))
+        is_of_job = job_work is not None and job_work.is_active
+        route = self.routes.get((to, settings, ttl_ms, is_of_job))
         if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
             return None
         outbox = route.outbox
@@ -233,8 +238,9 @@ class Requester:
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
         self._last_ttl = ttl_of(timeout_s)
+        ttl_ms, _, _ = self._last_ttl
         is_of_job = is_job_work()
-        key = (to, settings, self._last_ttl[0], is_of_job)
+        key = (to, settings, ttl_ms, is_of_job)
         trace = self._tracing.headers()
         route = self.routes.get(key)
         if route is None or route.outbox.closed is not None or trace is not None:
@@ -248,7 +254,7 @@ class Requester:
                 self.agent_id,
                 int(MessageType.QUERY),
                 priority,
-                key[2],
+                ttl_ms,
                 trace,
                 settings.encoding,
                 is_of_job,

@@ -53,7 +53,7 @@ class KeptMessages:
         self.lost = work.lost_kept
         self.awaits_acks = False  # Acks are passed to ``receive_ack`` only if this is set, which keeps them cheap.
         self._ack_arrived = asyncio.Event()
-        # When each sequence counts as lost, by the sequence and its agent's new node.
+        # A sequence counts as lost at this time. Each key is (sequence, its agent's new node).
         self._lost_at: dict[tuple[OutboxKey, str | None], float] = {}
         # The holders of these sequences have not reported to this process. The values are their last kept numbers.
         self._unobserved: dict[OutboxKey, int] = {}
@@ -129,7 +129,7 @@ class KeptMessages:
         return home is not None or not self._locator.is_up(holder)
 
     def is_still_lost(self, sequence: OutboxKey) -> bool:
-        """A node that has just started may only have been slow to discover the holder."""
+        """Check a lost sequence again, because a new node may only have been slow to discover the holder."""
         return self.lost[sequence] is not None or self._is_stranded(sequence)
 
     def end_up_to(self, sequence: OutboxKey, last: int) -> None:

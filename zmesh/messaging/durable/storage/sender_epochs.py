@@ -12,10 +12,13 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
-UNKNOWN: Final = 0  # the producer id of messages that an earlier version has numbered, or stored
-FORGOTTEN: Final = -1  # the producer id of numbers that are older than all that is remembered
+# Messages that an earlier version has numbered or stored have this producer id.
+UNKNOWN: Final = 0
+# Numbers from before the oldest remembered producer have this producer id.
+FORGOTTEN: Final = -1
 # This many producers are remembered after the sender has deleted their messages, in case its disk is rolled back.
 SPARE_PRODUCERS: Final = 32
+_PRODUCER_ID: Final = itemgetter(0)
 _AFTER: Final = itemgetter(1)
 
 
@@ -41,8 +44,9 @@ class ProducerHistory:
             return False
         elif after:
             starts.append((UNKNOWN, 0))
-        del starts[bisect_left(starts, after, key=_AFTER) :]  # Drop producers whose messages could not be stored.
-        if not starts or starts[-1][0] != producer_id:
+        # Drop producers whose messages could not be stored.
+        del starts[bisect_left(starts, after, key=_AFTER) :]
+        if not starts or _PRODUCER_ID(starts[-1]) != producer_id:
             starts.append((producer_id, after))
         del starts[: max(0, bisect_left(starts, oldest, key=_AFTER) - 1 - SPARE_PRODUCERS)]
         return True
@@ -52,7 +56,10 @@ class ProducerHistory:
         if not self.starts:
             return UNKNOWN
         index = bisect_left(self.starts, number, key=_AFTER)
-        return self.starts[index - 1][0] if index else FORGOTTEN
+        if not index:
+            return FORGOTTEN
+        producer_id, _ = self.starts[index - 1]
+        return producer_id
 
     def has_others(self, producer_id: int, first: int, last: int) -> bool:
         """Whether the sequence has messages of another producer under these numbers."""

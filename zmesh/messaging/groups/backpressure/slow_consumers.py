@@ -16,21 +16,21 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-# This is how long one agent is allowed to stall a publisher. It must be less than ``LAG_LIMIT_S``. After a stall of
-# ``LAG_LIMIT_S``, the publisher stops waiting for this node, and even the node's healthy agents could miss messages.
+# One agent may stall a publisher for this long. After a stall of ``LAG_LIMIT_S``, the publisher would stop waiting for
+# this node, and even the node's healthy agents could miss messages.
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
 # An agent counts as "behind" once it has had a backlog for this many seconds.
 BEHIND_S: Final = 2.0
 CHECK_INTERVAL_S: Final = 0.25
-# This is the maximum number of gaps stored for a slow agent. A gap is a range of messages that the agent missed from
-# one publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
+# At most this many gaps are stored for a slow agent. A gap is a range of messages that the agent missed from one
+# publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
 # An agent never misses a message of its own node if it is the only receiver. While it is stalled, publishers continue
 # until its backlog has this many windows.
 MAX_STALLED_WINDOWS: Final = 16
-# An agent that has needed long for a message may need this many times as long for another, before it counts as stalled.
+# An agent counts as stalled only if a message takes this many times as long as its slowest recent one.
 PACE_TOLERANCE: Final = 2
-# This limits that time, because one long pause, such as at a breakpoint, looks like a slow message.
+# That allowance has a limit, because one long pause, such as at a breakpoint, looks like a slow message.
 MAX_MESSAGE_S: Final = 300.0
 REMEDIES: Final = "give it a queue= of its own if it needs every event, or newest=True if it needs only the latest"
 
@@ -63,7 +63,7 @@ class ConsumerCredit(Struct, eq=False):
     source: GroupSource | None
     topic: bytes
     size: int = 0
-    # This is the time at which ``size`` last rose above zero.
+    # ``size`` last rose above zero at this time.
     since: float = 0.0
     # The source already has the credit for this part of ``size``.
     waived_bytes: int = 0
@@ -123,7 +123,7 @@ class Consumer:
         # The first entry of ``credits_held`` has been the same since this time.
         self.oldest_credit_since = 0.0
         self._oldest_credit: ConsumerCredit | None = None
-        # This is the value of ``held_bytes`` when the agent was marked as slow. It is 0 if the agent is not slow.
+        # The agent held this many bytes when it was marked as slow. The value is 0 if the agent is not slow.
         self.lagged_bytes = 0
         # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
         self.urgent_bytes = 0
@@ -144,7 +144,10 @@ class Consumer:
         """Update the times. Doing that periodically saves reading the clock for each message."""
         if self.released_bytes != self.checked_bytes:
             backlog_s = (now - self.progress_at) * self.held_bytes / (self.released_bytes - self.checked_bytes)
-            self.slow_measurements = self.slow_measurements + 1 if backlog_s > LAG_LIMIT_S else 0
+            if backlog_s > LAG_LIMIT_S:
+                self.slow_measurements += 1
+            else:
+                self.slow_measurements = 0
             self.record_work(now)
             self.checked_bytes = self.released_bytes
             self.progress_at = now

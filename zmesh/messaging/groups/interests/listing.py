@@ -72,7 +72,8 @@ class ListedGroups:
                 return entry
         closest = max((_merged(group, entry) for entry in self._entries), key=_precision, default=group)
         must_merge = len(self._entries) >= MAX_LISTED_GROUPS or self._changes >= MERGE_ANY_AFTER
-        should_merge = self._changes >= MERGE_SIMILAR_AFTER and _precision(closest)[0] > 0
+        literal_count, _ = _precision(closest)
+        should_merge = self._changes >= MERGE_SIMILAR_AFTER and literal_count > 0
         added = closest if must_merge or should_merge else group
         self._entries = {entry: at for entry, at in self._entries.items() if not covers(added, entry)}
         self._entries[added] = self._runtime.clock()
@@ -107,4 +108,5 @@ def _merged(one: str, other: str) -> str:
 def _precision(pattern: str) -> tuple[int, bool]:
     """Rank a pattern by its number of literal tokens, and then by whether it matches only one length of name."""
     tokens = pattern.split(".")
-    return sum(token not in (ONE, REST) for token in tokens), tokens[-1] != REST
+    literals = [token for token in tokens if token not in (ONE, REST)]
+    return len(literals), tokens[-1] != REST
