@@ -39,7 +39,7 @@ COPY_SKEW_MS: Final = 50
 # A subscriber that follows state continues after this long, because its successor may have failed or stay unhealthy.
 MAX_PAUSE_S: Final = 10.0
 
-# What all subscribers' copies of an event have in common, and the timestamp of one copy.
+# A fingerprint holds what all subscribers' copies of an event have in common, and the timestamp of one copy.
 Fingerprint = tuple[str, int]
 
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 # A batch for a subscriber ends with the frame that reaches this size.
 BATCH_BYTES: Final = 256 * 1024
-# How many events may wait for one member of a queue group. A publishing node tracks only 4,096 events for all queue
+# This many events may wait for one member of a queue group. A publishing node tracks only 4,096 events for all queue
 # groups together, so a higher limit would let one stalled member block other topics.
 QUEUE_LIMIT: Final = 1000
 # A durable subscription that has lost its zmesh-node retries until that node is back. This delay paces the retries.

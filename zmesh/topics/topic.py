@@ -41,7 +41,7 @@ from zmesh.topics.backend import (
 from zmesh.topics.class_names import OWN_CLASS, decode_event, header_of
 
 T = TypeVar("T")
-# How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
+# The end of a ``with`` block waits this long for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
 # A subscription that needs longer than this for a batch reports its progress to the node, at this interval.
 PROGRESS_INTERVAL_S: Final = 0.5

@@ -86,7 +86,10 @@ class Observer:
             self._skip(origin, frame.first, frame.count)
 
     def policy_changed(self) -> None:
-        self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.WATCH, key[2]))
+        for key in self._expected:
+            _, _, group = key
+            if not self._runtime.access.allows(Act.WATCH, group):
+                self._forbidden.add(key)
 
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
         """Queue the messages from the agent's mailbox, so that ``read`` yields them too.
@@ -172,7 +175,8 @@ class Observer:
             if not self._runtime.access.may_publish(origin.node_id, origin.group, record.from_agent):
                 return ()
             return retained_messages(opened_records(self._runtime, origin, [record]), origin)
-        decoded = decode_topic_frame(frame.data.partition(b"\0")[2])
+        _, _, after_topic = frame.data.partition(b"\0")
+        decoded = decode_topic_frame(after_topic)
         record_groups = decoded.record_groups
         if frame.body:
             record_groups[0].payloads[0] = frame.body

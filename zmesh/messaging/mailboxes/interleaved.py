@@ -19,7 +19,8 @@ from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, Re
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
 from zmesh.messaging.runtime import NodeRuntime
 
-MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
+# With fewer messages than this on average, the general path is faster.
+MIN_MESSAGES_PER_START: Final = 3
 
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
@@ -46,7 +47,8 @@ class InterleavedDelivery:
         mailboxes = self._mailboxes
         direct = len(record_group.correlations or ()) // ADDRESS_FIELDS
         if direct < len(record_group.payloads):
-            direct -= 1  # the messages that share the last address are one batch
+            # The messages that share the last address are delivered as one batch.
+            direct -= 1
         if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
             direct = 0
         messages = _messages(record_group, direct, first, timestamp, outbox.origin)

@@ -1081,12 +1081,17 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     queue: Annotated[str, Meta(min_length=1, max_length=256)]
     changed_ms: WireNumber
     state: GroupState
-    successor: Annotated[str, Meta(max_length=255)]  # the pattern that replaces this one, or ""
+    # This pattern replaces the group's own, unless it is empty.
+    successor: Annotated[str, Meta(max_length=255)]
     since_ms: WireNumber
-    function: Annotated[str, Meta(max_length=255)]  # the qualified name of its subscriber, or "" if it is unknown
-    machine: Annotated[str, Meta(max_length=255)]  # where the group has begun
-    seen_ms: WireNumber  # when it last had a member; the latest time counts, whichever record has it
-    author: Annotated[str, Meta(max_length=255)] = ""  # the node that has written and signed this version
+    # The subscriber has this qualified name, which is "" if it is unknown.
+    function: Annotated[str, Meta(max_length=255)]
+    # The group was created on this machine.
+    machine: Annotated[str, Meta(max_length=255)]
+    # The group last had a member at this time. The latest time counts, whichever record has it.
+    seen_ms: WireNumber
+    # This node has written and signed this version.
+    author: Annotated[str, Meta(max_length=255)] = ""
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
     is_revision_8: bool = False  # A member of version 0.8 sets it. An earlier one drops it when it writes the record.

@@ -16,7 +16,8 @@ from zmesh.messaging.runtime import NodeRuntime
 # A publisher that does not list the member yet is asked again at this interval, so it needs to keep no state.
 QUERY_INTERVAL_S: Final = 0.05
 
-Key = tuple[str, str]  # a group or pattern, and a queue name
+# A queue is identified by (group or pattern, queue name).
+Key = tuple[str, str]
 
 
 class _ServedQueue(Struct):

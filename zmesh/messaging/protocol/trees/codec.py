@@ -35,7 +35,8 @@ _encode = msgspec.msgpack.Encoder().encode
 # -- broadcast trees: the payloads of TREE records (docs/spec/08-broadcast-trees.md) -----------------------------------
 
 SIGNATURE_BYTES: Final = 64
-TREE_TOPIC: Final = b"*\0"  # the topic of all messages in broadcast trees
+# All messages in broadcast trees have this topic.
+TREE_TOPIC: Final = b"*\0"
 
 
 class LeaveTree(Struct, array_like=True, frozen=True, tag=5):
