@@ -14,7 +14,7 @@ from zmesh.messaging.validation import EventId, check_seconds, checked_group, ch
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
 # A longer ttl is shortened to a century, so that the store's times cannot overflow.
 MAX_TTL_S: Final = 100 * 365 * 86_400
-# The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
+# An encoded event is (topic, payload, encoding, key, whether it was retained, its id if it is durable).
 EncodedEvent = tuple[str, bytes, int, str, bool, str]
 
 

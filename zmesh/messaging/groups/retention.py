@@ -74,8 +74,8 @@ class RetentionRules(Generic[T]):
 
     def of(self, group: str) -> T | None:
         """Return the value of the most recently declared rule that matches the group, or None."""
-        found = [self._declared[each] for each in self._index.match(group)] if self._declared else []
-        return max(found, key=lambda declared: declared[0])[1] if found else None
+        by_number = dict(self._declared[each] for each in self._index.match(group)) if self._declared else {}
+        return by_number[max(by_number)] if by_number else None
 
     def declare(self, group: str, value: T | None) -> None:
         """Set the rule for a group name or pattern. Remove any earlier rules that can no longer apply."""

@@ -21,6 +21,7 @@ from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.data")
 
+# Acknowledgements are scheduled, and waited for, with this granularity.
 ACK_TICK_S: Final = 0.001
 
 
@@ -34,9 +35,12 @@ class _DeferredAnswer(Struct):
 class _AnswerSize(enum.Enum):
     """Each size class has its own queue, because the classes wait for different resources."""
 
-    WHOLE = "whole"  # Waits for the congestion window.
-    CHUNKED = "chunked"  # Waits for the congestion window and the chunk lock.
-    LARGE = "large"  # Waits for the congestion window, the chunk lock and credit.
+    # An answer in one piece waits for the congestion window.
+    WHOLE = "whole"
+    # An answer in chunks also waits for the chunk lock.
+    CHUNKED = "chunked"
+    # A large answer also waits for credit.
+    LARGE = "large"
 
 
 class AnswerSender:

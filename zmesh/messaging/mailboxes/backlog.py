@@ -207,6 +207,7 @@ class Backlog:
             batch.messages = iter(rest)
             if rest and rest[0].retained:
                 if refused := [message for message in rest if not is_allowed(message)]:
+                    # Move the refused messages to the end, from where ``take_out`` removes them.
                     batch.messages = iter([*filter(is_allowed, rest), *refused])
                     for message in self.take_out(batch, len(refused)):
                         self._reporter.refused(replace(batch, messages=iter([message])))
@@ -222,8 +223,8 @@ class Backlog:
             self._waiting.remove(batch)
         return self._queue.clear()
 
-    def _notify_senders(self, full_mailboxes: list[SenderAllowance[Outbox]]) -> None:
-        for update in full_mailboxes:
+    def _notify_senders(self, updates: list[SenderAllowance[Outbox]]) -> None:
+        for update in updates:
             outbox = update.source
             if outbox.closed is not None:
                 self._pressure.forget(outbox)
@@ -249,7 +250,8 @@ class Backlog:
         while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
             victim = self._victim()
             size = max(1, victim.credit_bytes)
-            excess = max(pressure.queued - self._limit, -((self._limit_bytes - pressure.queued_bytes) // size))
+            excess_bytes = pressure.queued_bytes - self._limit_bytes
+            excess = max(pressure.queued - self._limit, (excess_bytes + size - 1) // size)
             count = min(max(1, excess), victim.left, pressure.queued)
             dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
             pressure.departed(count, count * victim.credit_bytes, victim.priority)

@@ -26,7 +26,7 @@ class PeerWaits(Protocol):
 
 
 class _WaitingCall(Struct, eq=False):
-    # This is the calling task, or the future of the plain function in whose thread the call was made.
+    # The caller is a task, or the future of the plain function in whose thread the call was made.
     caller: object
     receivers: Receivers
 
@@ -60,7 +60,7 @@ class WaitGraph:
 
     def is_caller_awaited(self) -> bool:
         """Whether a suspended handler is known to wait for the current task."""
-        return bool(self._blocking([_WaitingCall(_current_caller(), list)]))
+        return bool(self._blocking([_WaitingCall(_current_caller(), receivers=list)]))
 
     def is_blocked(self, agent_id: int) -> bool:
         return bool(self._calls_that_block(agent_id))

@@ -90,8 +90,10 @@ class Invitations:
 
     def invite_subscribers(self, topic: PublishedTopic, group: str) -> None:
         """Invite the nodes whose records match a group. Call this before the first publication to its topic."""
+        if not self._is_wide:
+            return
         now = self._runtime.clock()
-        for node_id in self._index.match(group) if self._is_wide else ():
+        for node_id in self._index.match(group):
             if node_id not in self._connected and self._invite(node_id, group):
                 invited_at, topics = self._invited[node_id]
                 if now < invited_at + CONNECT_LIMIT_S:
@@ -160,6 +162,7 @@ class Invitations:
         incarnation = self._runtime.incarnation
         send = self._parts.unicast.send_control
         while len(starts) > MAX_CATCH_UP_ENTRIES:
+            # These parts precede the actual reply, so they have neither a ticket nor a clock reading.
             send(node_id, CatchUpReply(0, incarnation, 0, starts[:MAX_CATCH_UP_ENTRIES]))
             del starts[:MAX_CATCH_UP_ENTRIES]
         send(node_id, CatchUpReply(request.ticket, incarnation, int(self._runtime.clock() * 1e6), starts))
@@ -201,7 +204,8 @@ class Invitations:
         if request.since_us is not None:
             groups = [group for pattern in request.groups for group in self._parts.history.groups(pattern)]
             earlier = {group: self._parts.history.since(group, request.since_us / 1e6) for group in groups}
-        for group, topic in self._topics.published.items() if request.last else ():
+        retaining = self._topics.published if request.last else {}
+        for group, topic in retaining.items():
             if group is not None and topic.retained is not None and feed.matches(group):
                 _, frames = earlier.get(group, (None, []))
                 end = frames[0].first if frames else inf
