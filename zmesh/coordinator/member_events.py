@@ -14,7 +14,7 @@ from zmesh.base.incidents import Incident
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.coordinator.partitions import Partitions
 from zmesh.errors import PeerLost
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.registry.control_events import (
@@ -210,7 +210,9 @@ class MemberEventHandler:
                 "processed"
             )
             self._requests.fail(link, PeerLost(reason))
-            self._mailboxes.handlers.requester_lost(link, "the caller's node stopped responding and was presumed dead")
+            self._mailboxes.request_control.requester_lost(
+                link, "the caller's node stopped responding and was presumed dead"
+            )
 
     def _schedule_giving_up(self, record: NodeRecord) -> None:
         """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""

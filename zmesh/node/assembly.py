@@ -27,11 +27,12 @@ from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
 from zmesh.errors import KeystoreError, PeerLost, RequestTimeout, UsageError
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.definitions import Definitions
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing
-from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.stopped_node import report_messages_elsewhere
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.protocol.loss_log import LossCause

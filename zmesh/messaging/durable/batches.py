@@ -15,24 +15,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.messaging.durable.forwarding.proofs import PROOF_HEADER, has_proof
-from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.tables import StoredSpan, consecutive_ids, part_of
-from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
-from zmesh.messaging.protocol.frames import (
-    SEALED,
+from zmesh.messaging.durable.storage.rows import StoredSpan, consecutive_ids, part_of
+from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchOptions,
     DurableRecord,
     DurableSpan,
     TracedDurableRecord,
-    trace_of,
 )
+from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
+from zmesh.messaging.protocol.frames import SEALED, trace_of
 
 MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's limit, plus its payload.
-DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
+# The batches of earlier versions have no options.
+DEFAULT_OPTIONS: Final = DurableBatchOptions(at=0, producer_id=UNKNOWN, oldest=0)
 _PAYLOAD: Final = attrgetter("payload")
 
-MaySend = Callable[[str, int, int, str, bool], bool | None]  # the signature of ``AgentLocator.may_send``
+# ``AgentLocator.may_send`` has this signature.
+MaySend = Callable[[str, int, int, str, bool], bool | None]
 
 
 def size_of(batch: DurableBatch) -> int:
@@ -94,6 +95,7 @@ def spans_of(
 def stored_span(
     batch: DurableBatch, span: DurableSpan, options: DurableBatchOptions, node_id: str, wall_ms: int, *, is_own: bool
 ) -> StoredSpan:
+    """Convert a span from the wire, which ``node_id`` has sent, into the form that the journal stores."""
     origin = options.origin
     if origin and not is_own and PROOF_HEADER not in (span.trace or ()):
         origin = node_id  # A peer needs a proof to send on behalf of another node. The caller checks that proof.
@@ -157,6 +159,7 @@ def _join_records(
         number = message.number
         after = message.after
         payload = message.payload
+        # A record joins the current span if it is the next one, fits, and has the same header and verdict.
         if (
             span is not None
             and at not in changes

@@ -15,7 +15,9 @@ from typing import Final
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, InboxTable, SpanTable, StoredSpan
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.durable.tables import InboxTable, SpanTable
 from zmesh.messaging.runtime import NodeRuntime
 
 CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so that other commits need not wait long.
@@ -58,7 +60,8 @@ class LetterExpiries:
     def __init__(self, runtime: NodeRuntime, table: InboxTable) -> None:
         self._runtime = runtime
         self._table = table
-        self._expires_at: dict[str, float] = {}  # by message id, on the lease clock
+        # Maps a message's id to its expiry on the lease clock.
+        self._expires_at: dict[str, float] = {}
 
     def __len__(self) -> int:
         return len(self._expires_at)
@@ -83,7 +86,7 @@ class StoredExpiries:
     def __init__(
         self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]], letters: LetterExpiries
     ) -> None:
-        """``spans`` has a live view of each table's spans."""
+        """Watch the spans of these tables. Each value of ``spans`` is a live view."""
         self._runtime = runtime
         self._spans = spans
         self._letters = letters

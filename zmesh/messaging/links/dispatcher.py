@@ -15,7 +15,7 @@ from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import (
     FullMailboxes,
     Outbox,
@@ -96,7 +96,7 @@ class RecordDispatcher:
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
         self._topic_controls: TopicControlReceiver | None = None
         self.register(requests.receive_items, Kind.ITEM, Kind.PROGRESS)
-        self.register(mailboxes.handlers.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
+        self.register(mailboxes.request_control.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
         self.register(self._receive_controls, Kind.CONTROL)
         self.register_control(AskOutcome, self.delivery_status.asked)
         self.register_control(OutcomeReport, self.delivery_status.receive_outcome)
@@ -118,6 +118,7 @@ class RecordDispatcher:
         ``credit_window`` when it finishes.
         """
         kind = record_group.kind
+        # Only messages, requests, streams and queued messages go to a mailbox.
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
             if kind <= FAILURE:
                 self.requests.deliver(outbox, record_group, first, timestamp)
@@ -130,11 +131,8 @@ class RecordDispatcher:
                     return held
             self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
-        if (
-            outbox.origin.node_id,
-            record_group.from_agent,
-            record_group.to_agent,
-        ) not in self._admitted or kind is QUEUED:
+        path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
+        if path not in self._admitted or kind is QUEUED:
             waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if waiting is not None:
                 return waiting

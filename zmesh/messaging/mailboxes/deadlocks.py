@@ -11,7 +11,8 @@ from msgspec import Struct
 
 from zmesh.base.interpreter.internals import awaited_futures, task_group_exit
 from zmesh.base.process.threads import SERVED
-from zmesh.messaging.mailboxes.mailbox import STUCK_S, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import STUCK_S
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 
 # This returns the agents that can make room for a waiting call. It returns none if the wait ends in any case.
@@ -25,7 +26,7 @@ class PeerWaits(Protocol):
 
 
 class _WaitingCall(Struct, eq=False):
-    # This is the calling task, or the future of the plain function in whose thread the call was made.
+    # The caller is a task, or the future of the plain function in whose thread the call was made.
     caller: object
     receivers: Receivers
 
@@ -59,7 +60,7 @@ class WaitGraph:
 
     def is_caller_awaited(self) -> bool:
         """Whether a suspended handler is known to wait for the current task."""
-        return bool(self._blocking([_WaitingCall(_current_caller(), list)]))
+        return bool(self._blocking([_WaitingCall(_current_caller(), receivers=list)]))
 
     def is_blocked(self, agent_id: int) -> bool:
         return bool(self._calls_that_block(agent_id))

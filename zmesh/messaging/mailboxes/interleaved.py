@@ -13,12 +13,14 @@ from typing import Final
 
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.handlers import HandlerOwner
-from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
+from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox
+from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
 from zmesh.messaging.runtime import NodeRuntime
 
-MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
+# With fewer messages than this on average, the general path is faster.
+MIN_MESSAGES_PER_START: Final = 3
 
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
@@ -45,7 +47,8 @@ class InterleavedDelivery:
         mailboxes = self._mailboxes
         direct = len(record_group.correlations or ()) // ADDRESS_FIELDS
         if direct < len(record_group.payloads):
-            direct -= 1  # the messages that share the last address are one batch
+            # The messages that share the last address are delivered as one batch.
+            direct -= 1
         if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
             direct = 0
         messages = _messages(record_group, direct, first, timestamp, outbox.origin)
@@ -57,7 +60,7 @@ class InterleavedDelivery:
             starts += 1
             batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
             work = InterleavedHandlers(None, batch=batch, owner=HandlerOwner(starter.node, 0))
-            handling = Mailbox.run_interleaved(messages, work, mailboxes, runtime.access.admitted)
+            handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
             work.task = starter.step(handling, starter.new_context(work.owner))
             number = work.message._number
             taken = number - first + 1

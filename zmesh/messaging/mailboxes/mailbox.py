@@ -12,30 +12,26 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
 from math import inf
 from typing import Any, Final
 
-from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import AgentMessage, MessageType, Overflow
-from zmesh.base.process.timers import TimerGroup, Timers
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.messaging.job_work import JOB_WORK, JobWork
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
-from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
+from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
 from zmesh.messaging.mailboxes.handlers import (
-    OWNER,
     AgentFailures,
     DeferredReply,
     DeferringHandler,
-    EagerStarter,
     FailureReporter,
     Handler,
     HandlerOwner,
@@ -51,19 +47,15 @@ from zmesh.messaging.mailboxes.handlers import (
 )
 from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
+from zmesh.messaging.mailboxes.running import RunningHandlers
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
-from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 
 logger = logging.getLogger("zmesh.handlers")
-CANCEL: Final = Kind.CANCEL
-CREDIT: Final = Kind.CREDIT
 QUERY: Final = MessageType.QUERY
-MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
 # After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
@@ -72,11 +64,6 @@ DEFAULT_LIMIT: Final = 10_000
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
 AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
-# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
-# check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
-UNKNOWN_S: Final = 5.0
-RECHECK_POLICY_S: Final = 0.25
-SWEEP_INTERVAL_S: Final = 0.1
 # An agent with queued messages is reported as stuck after this many seconds in which no handler has returned.
 STUCK_S: Final = 30.0
 
@@ -90,6 +77,9 @@ class Mailbox:
     Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. The
     task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
     from the backlog through ``reader``.
+
+    Five loops call the handler: ``_run`` for one-way messages, ``_answer`` for requests, ``_continue`` for the backlog,
+    ``run_interleaved`` for messages that alternate between agents, and ``_start_deferred`` for requests without a task.
     """
 
     def __init__(
@@ -118,14 +108,15 @@ class Mailbox:
         self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
+        # A concurrency of 0 means that the mailbox is paused. ``resume`` then restores the second value.
         self._concurrency = self._paused_concurrency = concurrency
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
         self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
-        # If set, this replaces the handler while messages wait. It gets a message and the following ones, and takes as
-        # many of those as it handles, from the left, in any thread. Only the last one that it has taken may fail.
+        # While messages wait, this optional function replaces the handler. It gets a message and a deque of the next
+        # ones, which it may pop from the left and handle, in any thread. Only its last message may fail.
         self.batch_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
@@ -145,7 +136,7 @@ class Mailbox:
         # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
-        # Local and published messages keep their credit while their handlers are suspended. This is their size.
+        # Local and published messages keep this much credit while their handlers are suspended.
         self.running_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
         self._stalled_since: float | None = None
@@ -155,9 +146,9 @@ class Mailbox:
         # The backlog is about to move to a successor. Returning a part of it to its publishers would change the order.
         self.is_handing_over = False
         self._has_dropped_answer = False
-        self._is_saturated = False
+        self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
         self._is_multiplexed = False
-        self._paused_at: float | None = None
+        self._postponed_at: float | None = None
         self._is_start_scheduled = False
         self._starting_batch: Batch | None = None
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
@@ -214,7 +205,9 @@ class Mailbox:
         """Whether a new message would have to wait."""
         if self.backlog:
             return True
-        return self._is_saturated if self._handler is not None else all(waiter.done() for waiter in self.reader.waiters)
+        if self._handler is not None:
+            return self._is_saturated
+        return all(waiter.done() for waiter in self.reader.waiters)
 
     def _load(self) -> int:
         return self._suspended + self.backlog.load if self._batches.length else self._suspended
@@ -253,7 +246,7 @@ class Mailbox:
                 self.backlog.passed(batch, count)
         return 0 if batch.credit_window is UNMETERED else in_flight
 
-    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
+    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:  # noqa: C901  # This is the hot path.
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
@@ -263,8 +256,10 @@ class Mailbox:
         count = batch.left
         self._starting_batch = batch
         self.position = batch.position
-        self._handlers.last_started = self
-        begin = self._run if batch.reply_to is None else self._answer_job if batch.is_job_work else self._answer
+        self._handlers.last_started_agent = self.agent_id
+        begin = self._run
+        if batch.reply_to is not None:
+            begin = self._answer_job if batch.is_job_work else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
         elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
@@ -273,6 +268,7 @@ class Mailbox:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
         while True:
             work = RunningHandler(batch.reply_to)
+            # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
             task = self._starter.step(begin(batch, work), self._context)
             if task is None:
                 if work.has_changed_task:
@@ -299,7 +295,8 @@ class Mailbox:
     async def run_interleaved(
         messages: Iterator[ReceivedMessage],
         work: InterleavedHandlers,
-        mailboxes: Mailboxes,
+        mailboxes: Mapping[int, Mailbox],
+        handlers: RunningHandlers,
         admitted: Container[object],
     ) -> None:
         """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
@@ -312,7 +309,6 @@ class Mailbox:
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
-        handlers = mailboxes.handlers
         task, context = handlers.starter.current
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
         initial_context = context.copy()
@@ -332,8 +328,8 @@ class Mailbox:
             mailbox.delivered += 1
             mailbox._statistics.messages_delivered += 1
             mailbox._starting_batch = batch
-            handlers.last_started = work.mailbox = mailbox
-            work.owner.agent_id = mailbox.agent_id
+            work.mailbox = mailbox
+            handlers.last_started_agent = work.owner.agent_id = mailbox.agent_id
             batch.first = message._number
             batch.end = message._number + 1
             try:
@@ -369,12 +365,11 @@ class Mailbox:
     def _postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
 
-        Postponed messages wait in the backlog, and could overflow it. So a mailbox never pauses if an overflow would
-        drop messages.
+        Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
         """
         if self.drops:
             return False
-        self._paused_at = self.clock()
+        self._postponed_at = self.clock()
         self._start_soon()
         return True
 
@@ -591,6 +586,7 @@ class Mailbox:
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
     async def _run_prefetching(self, work: RunningHandler) -> None:
+        """Call ``batch_handler`` with the current message, and offer it the plain messages that wait behind it."""
         batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_plain, self._batches)
         prefetch = self._prefetch = Prefetch(work, batches, self._last_prefetched)
         timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
@@ -609,6 +605,7 @@ class Mailbox:
                 self._advance(prefetch.work, self.backlog.first())
 
     def _discard(self, message: ReceivedMessage, result: object) -> None:
+        """Drop what a handler has returned for a one-way message, and report it if it looks like an answer."""
         check_no_answer(message, result)
         if (
             message.message_type is QUERY
@@ -708,7 +705,8 @@ class Mailbox:
                 DEADLINE.reset(token)
 
     def _start_backlog(self) -> None:
-        tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
+        """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
+        tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
         # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
         # busy event loop would starve this mailbox.
         self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
@@ -716,7 +714,7 @@ class Mailbox:
         max_starts = self._max_starts - self._continued
         self._continued = 0
         self._is_start_scheduled = False
-        self._paused_at = None
+        self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
             self._postpone()
         while (
@@ -869,17 +867,7 @@ class Mailbox:
         if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
 
-    # -- requests that were given up -----------------------------------------------------------------------------------
-
-    def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
-        among = self._handlers.waiting.among
-        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
-        for batch in batches:
-            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
-                self.failures.given_up(batch.deadline, batch.cancel(numbers))
-        for message in self.reader.unanswered.cancel(outbox, numbers):
-            self.failures.given_up(message._deadline)
+    # -- pausing, handing over and closing -----------------------------------------------------------------------------
 
     def return_queued(self, origin: Origin, first: int) -> None:
         """Return the waiting messages of queue groups, from number ``first`` on, to their publisher.
@@ -895,22 +883,6 @@ class Mailbox:
             if rest and rest[0]._group is not None:
                 messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
                 self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
-
-    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """Return the ``StreamState`` of request ``number`` if it is queued, or read but not answered, else None."""
-        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
-            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
-                return batch.stream_state_of(number)
-        return self.reader.unanswered.stream_state_of(outbox, number)
-
-    def abandon(self, outbox: Outbox, reason: str) -> None:
-        """Mark a lost peer's requests, so that they are dropped later. ``outbox`` identifies the peer."""
-        for batch in self.backlog:
-            if batch.reply_to is outbox:
-                batch.lost = reason
-        self.reader.unanswered.abandon(outbox)
-
-    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def make_multiplexed(self) -> None:
         """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
@@ -929,7 +901,7 @@ class Mailbox:
         self._is_saturated = True
 
     def resume(self, first: list[ReceivedMessage]) -> None:
-        """End a pause, if there is one. The messages ``first`` are handled before those in the backlog."""
+        """End a pause, if there is one. The messages in ``first`` are handled before those in the backlog."""
         self.end_prefetch()
         self._concurrency = self._concurrency or self._paused_concurrency
         self._is_saturated = self._suspended >= self._concurrency
@@ -950,8 +922,8 @@ class Mailbox:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
         self.end_prefetch()
         self.closed = True
-        if self._handlers.last_started is self:
-            self._handlers.last_started = None
+        if self._handlers.last_started_agent == self.agent_id:
+            self._handlers.last_started_agent = None
         self.reader.fail_unfinished_durable()
         if self._starting_batch is not None:
             # A handler has closed its own agent in the middle of a batch. Report the rest of that batch as lost.
@@ -961,239 +933,6 @@ class Mailbox:
         self.reader.close()
 
 
-class RunningHandlers:
-    """Tracks the suspended handlers of a node, so that they can be looked up and cancelled.
-
-    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels a request
-    or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
-    """
-
-    def __init__(
-        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], timers: Timers
-    ) -> None:
-        self.starter = starter
-        self.timers = timers
-        self.clock = clock
-        self._mailboxes = mailboxes
-        self.waiting = WaitingBatches()
-        self.last_started: Mailbox | None = None
-        # Lookups are rare, so handlers are indexed lazily. A suspended handler stays in ``unindexed`` until a lookup
-        # moves it to ``_running``. Both dictionaries serve as ordered sets, which keeps simulations reproducible.
-        self.unindexed: dict[RunningHandler, None] = {}
-        self._running: dict[RunningHandler, None] = {}
-        # This maps a message's (origin, number) to its handler. If several agents are handling the same published
-        # message, only the last handler is listed.
-        self._by_message: dict[tuple[Origin | None, int], RunningHandler] = {}
-        # The requesters of these handlers want keepalives, which are PROGRESS records.
-        self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}
-        self.earliest_deadline = inf
-        self._earliest_progress = inf
-
-    def began(self, work: RunningHandler) -> None:
-        """Index a suspended handler by its message."""
-        message = work.message
-        self._running[work] = None
-        work.key = key = message._origin, message._number
-        self._by_message[key] = work
-        if message._stream_state is not None:
-            self.watch(work)
-
-    def wake_at(self, deadline: float) -> None:
-        self.earliest_deadline = deadline
-        self.timers.wake(TimerGroup.MESSAGES)
-
-    def _index_all(self) -> None:
-        for work in self.unindexed:
-            self.began(work)
-        self.unindexed.clear()
-
-    def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
-        """Remove a handler that has returned."""
-        self._running.pop(work, None)
-        self._by_message.pop(key, None)
-        if self.watched:
-            self.watched.pop(key, None)
-
-    def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
-        """The suspended handler of a message, if there is one."""
-        if self.unindexed:
-            self._index_all()
-        return self._by_message.get((origin, number))
-
-    def tasks(self) -> list[asyncio.Task[Any] | DeferredReply]:
-        """Return the tasks of the suspended handlers."""
-        return [work.task for work in (*self.unindexed, *self._running) if work.task is not None]
-
-    def open_among(self, origin: Origin, numbers: range) -> set[int]:
-        """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
-
-        Do not call this from a handler, because a handler is only tracked once it suspends.
-        """
-        self._index_all()
-        works = self._by_message
-        found = {number for number in numbers if (origin, number) in works} if works else set()
-        for _, waiting in self.waiting.among(origin, numbers):
-            found.update(waiting)
-        return found
-
-    def location_of(self, origin: Origin, number: int) -> str:
-        """Describe where a message is queued or being handled. Returns "" if the message is not on this node."""
-        if (work := self.find(origin, number)) is not None:
-            agent_id = work.message.to_agent
-            return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
-        if self.last_started is not None and self.last_started.is_starting(origin, number):
-            return f"next in line for the handler of agent {self.last_started.agent_id}"
-        for batch, _ in self.waiting.among(origin, range(number, number + 1)):
-            queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
-            return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
-        return ""
-
-    async def close(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Cancel all handlers except the one in the task ``sparing``, and wait for them to end.
-
-        A second call does not wait again for the handlers that the first call has cancelled.
-        """
-        self._index_all()
-        tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
-        self._running = {work: None for work in self._running if work.task is sparing}
-        deferred = [each for each in tasks if not isinstance(each, asyncio.Task)]
-        for reply in deferred:
-            reply.cancel()
-        await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
-        if deferred:
-            # Let the event loop run the callbacks of the replies that were just cancelled.
-            await asyncio.sleep(0)
-
-    # -- records about requests ----------------------------------------------------------------------------------------
-
-    def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
-        """Apply a peer's CANCEL, CREDIT or WATCH records to that peer's open requests.
-
-        Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
-        record is invalid.
-        """
-        numbers = record_group.correlations or []
-        kind = record_group.kind
-        if kind is CANCEL:
-            self._cancel(outbox, record_group.to_agent, numbers)
-            return 0
-        for number, payload in zip(numbers, record_group.payloads, strict=True):
-            stream_state = self._stream_state_of(outbox, record_group.to_agent, number)
-            if kind is CREDIT:
-                credit = decode_credit(payload)
-                if stream_state is not None:
-                    stream_state.granted(credit.items, credit.size)
-            else:
-                interval_s = max(decode_watch(payload) / 1000, MIN_PROGRESS_INTERVAL_S)
-                if stream_state is not None:
-                    stream_state.interval_s = interval_s
-                    self.watch(self.find(outbox.origin, number))
-        return 0
-
-    def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
-        mailbox = self._mailboxes.get(to_agent)
-        if mailbox is not None and (queued := [number for number in numbers if self._is_queued(outbox, number)]):
-            mailbox.return_queued(outbox.origin, min(queued))
-            numbers = [number for number in numbers if number not in queued]
-        waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
-        if waiting and mailbox is not None:
-            mailbox.cancel(outbox, dict.fromkeys(waiting))
-
-    def _is_queued(self, outbox: Outbox, number: int) -> bool:
-        """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
-        if (work := self.find(outbox.origin, number)) is not None:
-            return work.reply_to is None
-        return any(batch.reply_to is None for batch, _ in self.waiting.among(outbox.origin, range(number, number + 1)))
-
-    def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
-        """Return the stream state of an unanswered request, or None if there is no such request."""
-        work = self.find(outbox.origin, number)
-        if work is None:
-            mailbox = self._mailboxes.get(to_agent)
-            return mailbox.stream_state_of(outbox, number) if mailbox is not None else None
-        return work.message.open_stream_state()
-
-    def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
-        """Cancel a handler, unless it is already cancelled. Returns False if ``work`` is None."""
-        if work is not None and work.task is not None and not work.is_given_up:
-            work.is_given_up = True
-            work.reason = reason
-            work.message._is_cancelled = True
-            work.task.cancel()
-        return work is not None
-
-    def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
-        """Cancel the handlers of all requests from a lost peer. ``outbox`` identifies the peer.
-
-        If the peer reconnects, it receives ``reason`` as the error of each request. Pass an empty reason if the session
-        has ended permanently. No errors are sent in that case.
-        """
-        self._index_all()
-        for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
-            self._give_up(work, reason)
-            work.is_orphan |= not reason
-        for mailbox in self._mailboxes.values():
-            mailbox.abandon(outbox, reason)
-
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
-        """Cancel the streaming handlers whose request fails ``is_allowed``. ``explain`` supplies the error message."""
-        self._index_all()
-        for work in list(self._by_message.values()):
-            message = work.message
-            if work.reply_to is None or message._stream_state is None or is_allowed(message):
-                continue
-            work.is_refused = True
-            self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
-
-    def stop(self, origin: Origin | None, number: int, reason: str) -> None:
-        """Cancel a message's suspended handler, if any. The requester gets ``reason`` as the error message."""
-        self._give_up(self.find(origin, number), reason)
-
-    # -- time ----------------------------------------------------------------------------------------------------------
-
-    def watch(self, work: RunningHandler | None) -> None:
-        """Start sending keepalives for a running handler, if its requester has asked for them."""
-        stream_state = work.message._stream_state if work is not None else None
-        if work is None or stream_state is None or stream_state.interval_s == inf:
-            return
-        stream_state.progress_at = self.clock() + stream_state.interval_s
-        self.watched[work.message._origin, work.message._number] = work
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
-        self.timers.wake(TimerGroup.MESSAGES)
-
-    def handle_timeout(self, now: float) -> float:
-        """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
-        if now > self.earliest_deadline:
-            self._stop_late(now)
-        if now >= self._earliest_progress:
-            self._earliest_progress = inf
-            for work in self.watched.values():
-                self._send_progress_if_due(work, now)
-        return min(self.earliest_deadline, self._earliest_progress)
-
-    def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
-        stream_state = work.message._stream_state
-        outbox = work.reply_to
-        if stream_state is None or outbox is None or work.is_given_up:
-            return
-        if now >= stream_state.progress_at:
-            stream_state.progress_at = now + stream_state.interval_s
-            outbox.append_progress(work.message)
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
-
-    def _stop_late(self, now: float) -> None:
-        self.earliest_deadline = inf
-        self._index_all()
-        for work in list(self._by_message.values()):
-            deadline = work.message._deadline
-            if deadline is None or work.is_given_up:
-                continue
-            if deadline < now:
-                self._give_up(work)
-            elif deadline < self.earliest_deadline:
-                self.earliest_deadline = deadline
-
-
 class InterleavedHandlers(RunningHandler, kw_only=True):
     """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message.
 
@@ -1201,152 +940,5 @@ class InterleavedHandlers(RunningHandler, kw_only=True):
     """
 
     owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
-    # This is the mailbox that accepted ``message``. If it is None, the caller must deliver the message itself.
+    # If no mailbox has accepted ``message``, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
-
-
-class Mailboxes(dict[int, Mailbox]):
-    """The mailboxes of this node, by agent id, and what they share: buffer space and the running handlers.
-
-    A periodic sweep drops expired messages and reports agents whose handlers are stuck. When the policy changes,
-    waiting messages are authorized again.
-    """
-
-    def __init__(self, runtime: NodeRuntime) -> None:
-        super().__init__()
-        self._runtime = runtime
-        self.buffered_bytes = BufferedBytes(runtime.window_bytes)
-        self.in_flight = BufferedBytes(runtime.window_bytes)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # After a policy change, every sender's permissions are checked again. ``_undecided`` holds the (node id, agent
-        # id) of each sender that still needs this check, or None for all senders. The next check runs at
-        # ``_recheck_at``.
-        self._recheck_at = self._recheck_until = inf
-        self._undecided: dict[tuple[str, int], None] | None = None
-        self._sweep_at = 0.0
-        self._stuck_agents: dict[int, None] = {}
-        runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
-        runtime.timers.add(self._sweep)
-
-    def of_current_handler(self) -> Mailbox | None:
-        """Return the mailbox whose handler is the caller, or has started the caller's task or thread."""
-        owner = OWNER.get()
-        if owner is None or owner.node is not self.handlers.starter.node:
-            return None
-        return self.get(owner.agent_id)
-
-    @contextmanager
-    def acting_for(self, agent_id: int) -> Iterator[None]:
-        """Treat the caller as a handler of this agent, because it is the loop that reads the agent's messages."""
-        token = OWNER.set(HandlerOwner(self.handlers.starter.node, agent_id))
-        try:
-            yield
-        finally:
-            OWNER.reset(token)
-
-    def _sweep(self, now: float) -> float:
-        if now < self._sweep_at:
-            return self._sweep_at
-        # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
-        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
-        incidents = self._runtime.incidents
-        before = self._stuck_agents
-        self._stuck_agents = {}
-        behind = [each for each in self.values() if each.backlog or (each.subscriber and each.is_subscriber_busy)]
-        for mailbox in behind:
-            agent_id = mailbox.agent_id
-            waited_s = mailbox.sweep(now)
-            if waited_s >= mailbox.stuck_after_s:
-                self._stuck_agents[agent_id] = None
-                reason = (
-                    f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
-                    f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
-                    "concurrency"
-                )
-                if mailbox.subscriber:
-                    reason = (
-                        f"{mailbox.subscriber} has not finished an event for {waited_s:.0f} s (events waiting: "
-                        f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
-                    )
-                incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
-        for agent_id in before:
-            if agent_id not in self._stuck_agents:
-                incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
-        return self._sweep_at if behind else inf
-
-    def open(
-        self,
-        agent_id: int,
-        handler: Handler | None,
-        concurrency: int,
-        limit: int,
-        overflow: Overflow,
-        *,
-        takes_views: bool = False,
-    ) -> Mailbox:
-        runtime = self._runtime
-        runtime.timers.wake()
-        mailbox = self[agent_id] = Mailbox(
-            agent_id,
-            handler,
-            self.handlers,
-            runtime.statistics,
-            runtime.losses,
-            concurrency,
-            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
-            runtime.clock,
-            runtime.tracing,
-            runtime.max_message_bytes,
-            takes_views=takes_views,
-        )
-        return mailbox
-
-    async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
-        for mailbox in self.values():
-            mailbox.pause()
-        await self.handlers.close(sparing)
-
-    def policy_changed(self) -> None:
-        """Apply a new access policy to the queued messages and the open streams."""
-        now = self._runtime.clock()
-        self._recheck_at = now
-        self._recheck_until = now + self._runtime.with_min_wait(UNKNOWN_S)
-        self._runtime.timers.wake()
-        self._undecided = None
-        self._apply_policy(now)
-
-    def _apply_policy(self, now: float) -> float:
-        """Apply the access policy to queued messages and open streams. Returns the time of the next check.
-
-        A sender cannot be checked until the registry lists it. If the sender is still missing after ``UNKNOWN_S``, its
-        streams are cancelled. Its queued messages are kept, because an authorized agent may send and then close.
-        """
-        if now < self._recheck_at:
-            return self._recheck_at
-        access = self._runtime.access
-        is_last = now >= self._recheck_until
-        open_before = self._undecided
-        undecided = dict[tuple[str, int], None]()
-        self._recheck_at = inf
-        self._undecided = undecided
-
-        def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
-            node_id = message.sender_node or ""
-            to_agent = message.to_agent
-            if open_before is not None and (node_id, message.from_agent) not in open_before:
-                return True
-            if message.group is None and to_agent is not None:
-                verdict = access.may_send(node_id, message.from_agent, to_agent)
-            else:
-                verdict = access.may_publish(node_id, message.group, message.from_agent)
-            if verdict is None and not is_last:
-                undecided[node_id, message.from_agent] = None
-                self._recheck_at = now + RECHECK_POLICY_S
-            return if_unknown if verdict is None else verdict
-
-        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
-        for mailbox in self.values():
-            mailbox.end_prefetch()
-            mailbox.backlog.refuse(is_allowed)
-        return self._recheck_at

@@ -13,8 +13,9 @@ from zmesh.messaging.durable.acks import LETTERS_PER_ACK
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, DeadLetter, FailedAttempts
-from zmesh.messaging.protocol.frames import LetterKey, LetterReport, LetterState
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.tables import DeadLetter
+from zmesh.messaging.protocol.durable.codec import LetterKey, LetterReport, LetterState
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
@@ -24,8 +25,8 @@ Processes = tuple[tuple[str, int], ...]
 
 
 class LetterCopy(NamedTuple):
-    letter: int  # its number among this node's dead letters
-    node_id: str  # the node that has the original
+    letter: int  # The copy has this number among this node's dead letters.
+    node_id: str  # This node has the original.
 
 
 class LetterCopies:
@@ -45,7 +46,8 @@ class LetterCopies:
         self._is_loaded = False
         self._originals: dict[LetterKey, Processes] = {}
         self._holders: dict[Processes, str] = {}  # These machines were last seen up. The values are their names.
-        self._resolved: dict[LetterKey, str] = {}  # for each copy that was replayed or purged, the original's node
+        # Maps each copy that was replayed or purged to the node that has its original.
+        self._resolved: dict[LetterKey, str] = {}
         self._to_notify: dict[str, None] = {}  # These nodes get their part of ``_resolved`` when they return.
         self._lock = asyncio.Lock()
 
@@ -104,6 +106,7 @@ class LetterCopies:
             self._is_loaded = True
 
     async def _apply(self, node_id: str, processes: Processes, report: LetterReport) -> LetterState:
+        """Store or delete a copy as a report says, and return the answer for the receiver."""
         key = report.key
         copy = self._copies.get(key)
         if report.state is LetterState.RESOLVED or key in self._resolved:

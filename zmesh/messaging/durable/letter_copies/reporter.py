@@ -11,9 +11,10 @@ from typing import Final
 from zmesh.messaging.durable.acks import LETTERS_PER_ACK, DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
-from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, FailedAttempts, StoredSpan
-from zmesh.messaging.protocol.durable import SequenceKey
-from zmesh.messaging.protocol.frames import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.durable.codec import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 
 REPEAT_S: Final = 2.0  # A report that has not been answered is repeated at this interval.
@@ -24,7 +25,7 @@ class ReportedLetters:
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
-        self.incarnation = 0  # of the sender's process that has got the reports
+        self.incarnation = 0  # This process of the sender has been sent the reports.
         self.unresolved: dict[LetterKey, LetterReport] = {}  # These are dead letters, or were replayed and still wait.
         self.unanswered: dict[LetterKey, LetterReport] = {}
         self.copied: set[LetterKey] = set()
@@ -45,7 +46,8 @@ class LetterReporter:
         self._locator = locator
         self._acks = acks
         self._progress = progress
-        self._senders: dict[bytes, ReportedLetters] = {}  # by journal id
+        # The key is the id of the sender's journal.
+        self._senders: dict[bytes, ReportedLetters] = {}
         self._answered = asyncio.Event()
 
     def add(self, stored: StoredSpan, numbers: Iterable[int], failure: FailedAttempts) -> None:

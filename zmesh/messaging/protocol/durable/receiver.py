@@ -1,761 +1,38 @@
-"""The state machines of durable messages, which survive restarts (docs/design/04-durable-messages.md).
+"""``DurableReceiver`` decides which messages in a receiver's journal are delivered to handlers.
 
-``DurableSender`` decides when each message in a sender's journal is sent, and to which node. ``DurableReceiver``
-decides which messages in a receiver's journal are delivered to handlers. Both hold only numbers, sizes and times: the
-journals hold the messages. Their drivers, which do the I/O, are in ``zmesh.messaging.durable``.
-
-- A **sequence** is an ordered stream of messages with the same sending journal, receiving agent and priority.
-- A **span** is a range of consecutive messages in a sequence. It is stored in one journal row, and is sent, delivered
-  and deleted as a unit.
-- A span is **out** while it awaits an acknowledgement (at the sender), or while a handler has it (at the receiver).
-- A message has **ended** once it needs no further delivery: see ``RemovalCause`` and ``MakeDeadLetter``.
+It works on *spans*: ranges of consecutive messages that share a row of the journal. A span is *out* while a handler
+has it. A message has *ended* once it needs no further delivery.
 """
 
 from __future__ import annotations
 
-import enum
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterable, Iterator, KeysView, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-from msgspec import Struct
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
 
 from zmesh.base.backoff import Backoff
-from zmesh.errors import InternalError, ProtocolViolation, check
+from zmesh.errors import InternalError, check
+from zmesh.messaging.protocol.durable.effects import (
+    SPARE,
+    UNDECODABLE,
+    AckStored,
+    DeleteMessages,
+    DeliverSpan,
+    Gap,
+    MakeDeadLetter,
+    ReceivedSpan,
+    ReceiverEffect,
+    RemovalCause,
+    SequenceKey,
+    parts_in,
+)
 
 if TYPE_CHECKING:
     import random
 
-
-# A message that fails with this type of error becomes a dead letter at once. Retries would fail alike, and would hold
-# up the sender's later messages for minutes.
-UNDECODABLE: Final = "zmesh.Undecodable"
-
-
-class RemovalCause(enum.Enum):
-    """Why a message is deleted from a journal.
-
-    ACKED means that the receiver has stored it, REFUSED that the mesh's policy forbids it, and MOVED that it was
-    reassigned to another agent.
-    """
-
-    ACKED = "kept"
-    EXPIRED = "expired"
-    HANDLED = "handled"
-    REFUSED = "refused"
-    MOVED = "moved"
-
-
-# A queue or heap is not worth compacting until it has more than this many obsolete entries.
-SPARE: Final = 64
-
-
-# -- messages and effects of the sender --------------------------------------------------------------------------------
-
-
-# The sender identifies each ordered sequence of messages by (receiving agent, priority).
-OutboxKey = tuple[int, int]
-
-
-class SentSpan(NamedTuple):
-    """A range of consecutive messages in the sender's journal, numbered ``first`` to ``last`` inclusive."""
-
-    to_agent: int
-    priority: int
-    first: int
-    last: int
-
-    @property
-    def sequence(self) -> OutboxKey:
-        return self.to_agent, self.priority
-
-    @property
-    def length(self) -> int:
-        """The number of messages."""
-        return 1 + self.last - self.first
-
-
-class SendDurableBatch(Struct, frozen=True):
-    """An effect: send these ranges of messages to the node, in order.
-
-    For each span, ``afters`` has the number of the preceding message, which lets the receiver detect gaps.
-    """
-
-    node_id: str
-    spans: tuple[SentSpan, ...]
-    afters: tuple[int, ...]
-
-
-class ForgetMessages(Struct, frozen=True):
-    """An effect: delete these messages from the journal, and report ``cause`` to any code that waits for them.
-
-    No later effect refers to these messages.
-    """
-
-    spans: tuple[SentSpan, ...]
-    # The cause is ACKED or EXPIRED.
-    cause: RemovalCause
-
-
-SenderEffect = SendDurableBatch | ForgetMessages
-
-
-# -- messages and effects of the receiver ------------------------------------------------------------------------------
-
-
-class SequenceKey(NamedTuple):
-    """Identifies a *sequence*: the ordered stream of messages from one journal to one agent, at one priority."""
-
-    # This is the id of the sender's journal.
-    journal_id: bytes
-    to_agent: int
-    priority: int
-
-
-class ReceivedSpan(NamedTuple):
-    """Consecutive messages in their receiver's journal."""
-
-    sequence: SequenceKey
-    first: int
-    last: int
-    # This is the journal row that stores the messages.
-    row: int = 0
-    # This is a time on the node's monotonic clock.
-    expires_at: float | None = None
-    # This is the number of delivery attempts recorded in the journal. Attempts are counted per message, so a message
-    # with a nonzero count gets a span of its own.
-    attempts: int = 0
-    # If true, the sender keeps a copy of these messages, and may reassign them to another agent.
-    is_reassignable: bool = False
-    # If true, these messages were assigned to another node that then failed. They may have caused that failure.
-    is_poison_candidate: bool = False
-
-    @property
-    def length(self) -> int:
-        """The number of messages."""
-        return 1 + self.last - self.first
-
-
-# The journal stores this value as the attempt count of a message that is finished, but cannot be deleted yet. That
-# happens when an earlier message in the same journal row is unfinished.
-ENDED: Final = -1
-
-
-def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
-    """Split a span so that each message in ``attempts`` (number -> attempt count) becomes a span of its own."""
-    parts = []
-    first = span.first
-    for number in range(span.first, span.last + 1):
-        if number in attempts:
-            if first < number:
-                parts.append(span._replace(first=first, last=number - 1))
-            parts.append(span._replace(first=number, last=number, attempts=attempts[number]))
-            first = number + 1
-    if first <= span.last:
-        parts.append(span._replace(first=first))
-    return parts
-
-
-def parts_in(first: int, last: int, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int, bool]]:
-    """Split the range ``first`` to ``last`` at the boundaries of ``ranges``.
-
-    Yields (first, last, is_inside) for each part. ``is_inside`` is true if the part lies within one of ``ranges``.
-    """
-    for begin, end in ranges:
-        if end < first or begin > last:
-            continue
-        if first < begin:
-            yield first, begin - 1, False
-        yield max(first, begin), min(last, end), True
-        first = end + 1
-    if first <= last:
-        yield first, last, False
-
-
-class AckStored(Struct, frozen=True):
-    """Acknowledge to the sender that all messages of the sequence up to ``last`` are stored here."""
-
-    sequence: SequenceKey
-    last: int
-
-
-class Gap(Struct, frozen=True):
-    """Report to the sender that messages are missing after ``last``, so that it sends again from there."""
-
-    sequence: SequenceKey
-    last: int
-
-
-class DeliverSpan(Struct, frozen=True):
-    """An effect: pass these messages to their agent's handler, one after the other.
-
-    If the handler suspends, the driver must deliver no more of these messages, and must report the progress to
-    ``DurableReceiver.handled``.
-
-    If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
-    This keeps a message that crashes its process from being retried forever.
-
-    First attempts usually skip that commit. Instead, a restarted node sets ``must_count_first`` for the oldest
-    ``COUNTED_AT_START`` messages of each sequence. The message that caused a crash must be among them, so the driver
-    must commit the deletion of handled messages before that many pile up.
-    """
-
-    span: ReceivedSpan
-    attempt: int  # The first attempt is 1.
-    must_count_first: bool
-
-
-class DeleteMessages(Struct, frozen=True):
-    """Delete these messages from the journal, and report the cause to their senders."""
-
-    spans: tuple[ReceivedSpan, ...]
-    # The cause is never ACKED, which only the sender uses.
-    cause: RemovalCause
-
-
-class MakeDeadLetter(Struct, frozen=True):
-    """Move this one message to the dead letters, with the error of its last attempt."""
-
-    span: ReceivedSpan
-    error: str
-    attempts: int
-
-
-ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
-
-
-# -- the sender --------------------------------------------------------------------------------------------------------
-
-# For the size limits below, each message counts as its payload plus this overhead. This keeps a batch of tiny messages
-# to at most 1024 messages (``BATCH_BYTES / RECORD_BYTES``).
-RECORD_BYTES: Final = 64
-# Messages are stored together in one journal row, up to this total size. A larger message gets its own row.
-SPAN_BYTES: Final = 16 * 1024
-BATCH_BYTES: Final = 64 * 1024
-# At most this many bytes may be unacknowledged per node, unless a single message is larger.
-WINDOW_BYTES: Final = 1024 * 1024
-# When several agents have messages of equal priority, a batch takes this many bytes for each agent, round-robin.
-QUANTUM_BYTES: Final = BATCH_BYTES // 8
-# Every eighth batch takes lower-priority messages first, so that they are not starved.
-LOW_PRIORITY_EVERY: Final = 8
 ANY_NUMBER: Final = 1 << 62
-
-
-class OutboxState(enum.Enum):
-    """Whether a range of messages is waiting to be sent, awaits an acknowledgement, or needs no further sending."""
-
-    WAITING = "waiting"
-    OUT = "out"
-    GONE = "gone"
-
-
-# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
-WAITING = OutboxState.WAITING
-OUT = OutboxState.OUT
-GONE = OutboxState.GONE
-
-
-class OutboxEntry:
-    """A range of messages in the sender's journal. ``cost`` is the payload size plus ``RECORD_BYTES`` per message."""
-
-    __slots__ = ("cost", "expires_at", "span", "state")
-
-    def __init__(self, span: SentSpan, cost: int, expires_at: float | None) -> None:
-        self.span = span
-        self.cost = cost
-        self.expires_at = expires_at
-        self.state = WAITING
-
-
-class OutboundSequence:
-    """The sender's queue for one agent and priority. Unsent messages are in ``waiting``, unacked ones in ``out``."""
-
-    __slots__ = (
-        "gone",
-        "is_paused",
-        "max_sent",
-        "newest",
-        "next_node",
-        "node",
-        "out",
-        "priority",
-        "to_agent",
-        "waiting",
-    )
-
-    def __init__(self, to_agent: int, priority: int) -> None:
-        self.to_agent = to_agent
-        self.priority = priority
-        self.waiting: deque[OutboxEntry] = deque()
-        self.out: deque[OutboxEntry] = deque()
-        # This counts the spans in ``waiting`` that have expired and are not removed yet.
-        self.gone = 0
-        # This is the highest message number so far.
-        self.newest = 0
-        # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
-        # because a rollback of its disk has made it use some numbers twice.
-        self.is_paused = False
-        # This is the highest number ever sent, and so the highest that a node may acknowledge.
-        self.max_sent = 0
-        # Messages were last sent to ``node``, and will next be sent to ``next_node``. The two differ after the
-        # receiving agent has moved to another node.
-        self.node: ReceivingNode | None = None
-        self.next_node: ReceivingNode | None = None
-
-    def has_waiting(self) -> bool:
-        """Drop expired spans from the front of ``waiting``, and return whether any span remains."""
-        waiting = self.waiting
-        while waiting and waiting[0].state is GONE:
-            waiting.popleft()
-            self.gone -= 1
-        return bool(waiting)
-
-    def drop(self, slack: int) -> None:
-        """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
-        self.gone += 1
-        if self.gone > slack and self.gone * 2 > len(self.waiting):
-            self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
-            self.gone = 0
-
-
-class ReceivingNode:
-    """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
-
-    __slots__ = ("_batches", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
-
-    def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
-        self._last_assigned = last_assigned
-        self.node_id = node_id
-        self.out: dict[OutboundSequence, None] = {}
-        self.out_bytes = 0
-        # Each priority has a round-robin queue of the sequences that have messages to send.
-        self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
-        self._batches = 0
-
-    def enqueue(self, sequence: OutboundSequence) -> None:
-        """Record that the sequence has messages for this node."""
-        queue = self._queues.get(sequence.priority)
-        if queue is None:
-            queue = self._queues[sequence.priority] = OrderedDict()
-        queue[sequence] = None
-
-    def batches(self) -> Iterator[SendDurableBatch]:
-        """Yield batches of waiting messages, until the limits on unacknowledged data are reached."""
-        while any(self._queues.values()):
-            spans: list[SentSpan] = []
-            afters: list[int] = []
-            self._fill(spans, afters)
-            if not spans:
-                return
-            self._batches += 1
-            yield SendDurableBatch(self.node_id, tuple(spans), tuple(afters))
-
-    def _order(self) -> list[int]:
-        """Return the priorities that have waiting messages, highest first.
-
-        For every eighth batch, a lower priority moves to the front, which prevents starvation.
-        """
-        order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
-        if len(order) > 1 and self._batches % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
-            lower = order.pop(1 + self._batches // LOW_PRIORITY_EVERY % (len(order) - 1))
-            order.insert(0, lower)
-        return order
-
-    def _fill(self, spans: list[SentSpan], afters: list[int]) -> None:
-        left = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
-        for priority in self._order():
-            queue = self._queues[priority]
-            while queue:
-                sequence = next(iter(queue))
-                if sequence.next_node is not self or not sequence.has_waiting():
-                    del queue[sequence]
-                    continue
-                cost = sequence.waiting[0].cost
-                if cost > left:
-                    # The span does not fit, so it normally waits for a later batch. A span larger than ``BATCH_BYTES``
-                    # would never fit, so it gets a batch of its own.
-                    if spans or (self.out_bytes and self.out_bytes + cost > WINDOW_BYTES):
-                        return
-                    left = cost
-                quantum = left if len(queue) == 1 else max(cost, min(left, QUANTUM_BYTES))
-                left -= self._take(sequence, quantum, spans, afters)
-                if sequence.waiting:
-                    queue.move_to_end(sequence)
-                else:
-                    del queue[sequence]
-                if left < RECORD_BYTES:
-                    return
-
-    def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
-        """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
-        waiting = sequence.waiting
-        out = sequence.out
-        used = 0
-        after = out[-1].span.last if out else self._last_assigned(sequence.to_agent, sequence.priority)
-        while waiting:
-            entry = waiting[0]
-            if entry.state is GONE:
-                waiting.popleft()
-                sequence.gone -= 1
-                continue
-            if used + entry.cost > budget:
-                break
-            used += entry.cost
-            entry.state = OUT
-            out.append(waiting.popleft())
-            spans.append(entry.span)
-            afters.append(after)
-            after = entry.span.last
-        sequence.node = self
-        sequence.max_sent = max(sequence.max_sent, after)
-        self.out[sequence] = None
-        self.out_bytes += used
-        return used
-
-
-class DurableSender:
-    """The state machine that sends durable messages. Its methods return effects, which must be carried out in order.
-
-    There is one queue for each receiving agent and priority. Messages are sent to the agent's node, and are deleted
-    when that node acknowledges that it has stored them. Links are reliable, so there is no retransmission timer.
-    Messages are sent again only after the link was lost, or when the node reports a gap.
-
-    Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
-    The receiver uses this number to detect missing messages. ``after`` is computed when the message is sent, because a
-    stored value would be wrong once the earlier message has expired.
-    """
-
-    def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
-        """Create a sender.
-
-        Some messages stay in the journal after their acknowledgement, in case another agent has to take them over.
-        ``last_assigned(agent, priority)`` returns the highest number among those messages, or 0. The sender passes this
-        number to the receiver, which uses it to detect lost messages.
-        """
-        self._last_assigned = last_assigned
-        # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
-        self.stray_answers = 0
-        self.sequences: dict[OutboxKey, OutboundSequence] = {}
-        self._of_agent: dict[int, list[OutboundSequence]] = {}
-        # This maps each agent to its node.
-        self._locations: dict[int, str] = {}
-        self._nodes: dict[str, ReceivingNode] = {}
-        self.expiries: list[tuple[float, int, OutboxEntry]] = []
-        # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
-        self._serial = 0
-        # This counts the unfinished spans with an expiry time, to decide when to compact ``expiries``.
-        self._expiring = 0
-
-    # -- inputs --------------------------------------------------------------------------------------------------------
-
-    def restore(
-        self,
-        now: float,
-        spans: Iterable[tuple[SentSpan, int, float | None]],
-        newest: Mapping[OutboxKey, int],
-    ) -> tuple[SenderEffect, ...]:
-        """Load the stored messages at startup. ``newest`` has the highest message number per (agent, priority)."""
-        effects = self.append(now, spans)
-        for key, sequence in self.sequences.items():
-            sequence.newest = sequence.max_sent = max(sequence.newest, newest.get(key, 0))
-        return effects
-
-    def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Queue messages for sending, once they are committed to the journal.
-
-        Each item of ``spans`` is (span, payload size, expiry time). The spans must be in ascending order.
-        """
-        touched: dict[OutboundSequence, None] = {}
-        for span, size, expires_at in spans:
-            sequence = self._sequence(span.to_agent, span.priority)
-            if span.first <= sequence.newest:
-                check(False, f"{span} is out of order: its stream is already at sequence number {sequence.newest}")
-            sequence.newest = span.last
-            entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
-            sequence.waiting.append(entry)
-            if expires_at is not None:
-                self._watch(entry, expires_at)
-            touched[sequence] = None
-        return self.advance(now, touched)
-
-    def set_location(self, now: float, agent: int, node_id: str | None) -> tuple[SenderEffect, ...]:
-        """Record which node hosts an agent. None means that the node is unknown.
-
-        Messages in flight are not redirected: the sender waits until they are acknowledged or lost.
-        """
-        if self._locations.get(agent) == node_id:
-            return ()
-        if node_id is None:
-            self._locations.pop(agent, None)
-        else:
-            self._locations[agent] = node_id
-        return self.advance(now, self._of_agent.get(agent, ()))
-
-    @property
-    def agents(self) -> KeysView[int]:
-        """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
-        return self._of_agent.keys()
-
-    def forget_idle(self) -> None:
-        """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
-        for agent, sequences in list(self._of_agent.items()):
-            if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
-                del self._of_agent[agent]
-                self._locations.pop(agent, None)
-                for sequence in sequences:
-                    del self.sequences[agent, sequence.priority]
-        used = {node for sequence in self.sequences.values() for node in (sequence.node, sequence.next_node)}
-        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
-
-    def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
-        """Process a node's acknowledgement. Raises ``ProtocolViolation`` if it covers a message that was never sent.
-
-        Each position is (agent, priority, last). The node has committed the messages for that agent and priority up to
-        the number ``last``.
-        """
-        spans: list[SentSpan] = []
-        touched: list[OutboundSequence] = []
-        for to_agent, priority, last in positions:
-            sequence = self._answered(node_id, to_agent, priority, last)
-            if sequence is not None:
-                self._end_acknowledged(sequence, last, spans)
-                touched.append(sequence)
-        return (*_forget(spans, RemovalCause.ACKED), *self.advance(now, touched))
-
-    def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
-        """Resend the messages that follow number ``last``, because the node has reported them missing.
-
-        Raises ``ProtocolViolation`` if message ``last`` has not been sent yet.
-        """
-        sequence = self._answered(node_id, to_agent, priority, last)
-        if sequence is None:
-            return ()
-        spans: list[SentSpan] = []
-        self._end_acknowledged(sequence, last, spans)
-        expired = self._take_back(sequence, now)
-        return (
-            *_forget(spans, RemovalCause.ACKED),
-            *_forget(expired, RemovalCause.EXPIRED),
-            *self.advance(now, (sequence,)),
-        )
-
-    def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
-        """Resend the unacknowledged messages to a node whose session has ended. They may not have arrived."""
-        node = self._nodes.get(node_id)
-        if node is None:
-            return ()
-        sequences = list(node.out)
-        expired: list[SentSpan] = []
-        for sequence in sequences:
-            expired += self._take_back(sequence, now)
-        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
-
-    def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
-        sequence = self._sequence(spans[0][0].to_agent, spans[0][0].priority)
-        expired = self._take_back(sequence, now)
-        for span, size, expires_at in reversed(spans):
-            entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
-            sequence.waiting.appendleft(entry)
-            sequence.newest = max(sequence.newest, span.last)
-            sequence.max_sent = max(sequence.max_sent, span.last)
-            if expires_at is not None:
-                self._watch(entry, expires_at)
-        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
-
-    def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
-        """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
-        sequence = self._sequence(to_agent, priority)
-        sequence.is_paused = is_paused
-        return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
-
-    def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
-        """Yield the unacknowledged spans for an agent and priority, in order."""
-        if (sequence := self.sequences.get((to_agent, priority))) is not None:
-            yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
-
-    def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
-        """Return the highest message number that may have been sent to an agent at this priority.
-
-        Returns None if sending is paused, or if the latest messages did not go to ``node_id``.
-        """
-        sequence = self.sequences.get((to_agent, priority))
-        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
-            return None
-        return sequence.max_sent
-
-    def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
-        """Remove ``span`` from the send queue, without deleting its messages from the journal."""
-        sequence = self.sequences[span.to_agent, span.priority]
-        for queue in (sequence.out, sequence.waiting):
-            entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
-            if entry is None:
-                continue
-            queue.remove(entry)
-            self._end(entry)
-            if queue is sequence.out and sequence.node is not None:
-                sequence.node.out_bytes -= entry.cost
-                if not queue:
-                    sequence.node.out.pop(sequence, None)
-        return self.advance(now, (sequence,))
-
-    def handle_timeout(self, now: float) -> tuple[SenderEffect, ...]:
-        return self._expire(now)
-
-    def next_deadline(self) -> float | None:
-        return self.expiries[0][0] if self.expiries else None
-
-    def is_out(self, to_agent: int, priority: int, number: int) -> bool:
-        sequence = self.sequences.get((to_agent, priority))
-        return (
-            sequence is not None
-            and bool(sequence.out)
-            and sequence.out[0].span.first <= number <= sequence.out[-1].span.last
-        )
-
-    def is_all_acked(self, agent: int) -> bool:
-        """Whether the agent's node has acknowledged all messages for the agent."""
-        return not any(sequence.out or sequence.has_waiting() for sequence in self._of_agent.get(agent, ()))
-
-    def is_unsent(self, span: SentSpan) -> bool:
-        """Whether the span was never sent, so that no node can have stored it."""
-        sequence = self.sequences.get((span.to_agent, span.priority))
-        return sequence is not None and span.first > sequence.max_sent
-
-    @property
-    def waiting(self) -> int:
-        """The number of spans that are waiting to be sent."""
-        return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
-
-    def out_bytes(self, node_id: str) -> int:
-        """Return the size of a node's unacknowledged messages, including ``RECORD_BYTES`` of overhead for each."""
-        node = self._nodes.get(node_id)
-        return node.out_bytes if node is not None else 0
-
-    # -- steps ---------------------------------------------------------------------------------------------------------
-
-    def _sequence(self, to_agent: int, priority: int) -> OutboundSequence:
-        sequence = self.sequences.get((to_agent, priority))
-        if sequence is None:
-            sequence = self.sequences[to_agent, priority] = OutboundSequence(to_agent, priority)
-            self._of_agent.setdefault(to_agent, []).append(sequence)
-        return sequence
-
-    def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
-        """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
-        sequence = self.sequences.get((to_agent, priority))
-        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
-            self.stray_answers += 1
-            return None
-        if last > sequence.max_sent:
-            raise ProtocolViolation(
-                "impossible_kept",
-                f"the receiver acknowledged durable message {last}, but the last one sent is {sequence.max_sent}",
-            )
-        return sequence
-
-    def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
-        """Finish the spans that the node has acknowledged, and append them to ``spans``."""
-        out = sequence.out
-        node = sequence.node
-        while out and out[0].span.last <= last:
-            entry = out.popleft()
-            if node is not None:
-                node.out_bytes -= entry.cost
-            self._end(entry)
-            spans.append(entry.span)
-        if not out and node is not None:
-            node.out.pop(sequence, None)
-            # A late acknowledgement may also cover messages that were requeued when the session was lost.
-            waiting = sequence.waiting
-            while waiting and waiting[0].span.last <= last:
-                entry = waiting.popleft()
-                if entry.state is GONE:
-                    sequence.gone -= 1
-                    continue
-                self._end(entry)
-                spans.append(entry.span)
-
-    def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
-        """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
-        expired = []
-        node = sequence.node
-        while sequence.out:
-            entry = sequence.out.pop()
-            if node is not None:
-                node.out_bytes -= entry.cost
-            if entry.expires_at is not None and entry.expires_at <= now:
-                self._end(entry)
-                expired.append(entry.span)
-            else:
-                entry.state = WAITING
-                sequence.waiting.appendleft(entry)
-        if node is not None:
-            node.out.pop(sequence, None)
-        expired.reverse()
-        return expired
-
-    def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
-        """Drop expired messages, and then send as many waiting messages as possible.
-
-        Call this after changing any sequences, and pass the changed sequences.
-        """
-        effects = list(self._expire(now))
-        nodes: dict[ReceivingNode, None] = {}
-        for sequence in sequences:
-            if sequence.node is not None:
-                # Try sending to this node again: an acknowledgement may have made room for more messages.
-                nodes[sequence.node] = None
-            location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
-            if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
-                sequence.next_node = None
-                continue
-            node = self._nodes.get(location)
-            if node is None:
-                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
-            nodes[node] = None
-            sequence.next_node = node
-            if sequence.waiting:
-                node.enqueue(sequence)
-        for node in nodes:
-            effects += node.batches()
-        return tuple(effects)
-
-    # -- expiry --------------------------------------------------------------------------------------------------------
-
-    def _watch(self, entry: OutboxEntry, expires_at: float) -> None:
-        self._serial += 1
-        self._expiring += 1
-        heappush(self.expiries, (expires_at, self._serial, entry))
-        if len(self.expiries) > 2 * self._expiring + SPARE:
-            self.expiries = [item for item in self.expiries if item[2].state is not GONE]
-            heapify(self.expiries)
-
-    def _end(self, entry: OutboxEntry) -> None:
-        entry.state = GONE
-        if entry.expires_at is not None:
-            self._expiring -= 1
-
-    def _expire(self, now: float) -> tuple[SenderEffect, ...]:
-        """Drop expired messages that are waiting to be sent. Messages in flight stay, because they may have arrived."""
-        expiries = self.expiries
-        spans: list[SentSpan] = []
-        while expiries and expiries[0][0] <= now:
-            entry = heappop(expiries)[2]
-            if entry.state is WAITING:
-                self._end(entry)
-                self.sequences[entry.span.to_agent, entry.span.priority].drop(SPARE)
-                spans.append(entry.span)
-        return _forget(spans, RemovalCause.EXPIRED)
-
-
-def _forget(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:
-    return (ForgetMessages(tuple(spans), cause),) if spans else ()
-
-
-# -- the receiver ------------------------------------------------------------------------------------------------------
 
 
 class PendingSpan:
@@ -798,7 +75,7 @@ class InboundSequence:
     def __init__(self, key: SequenceKey, last: int, agent: ReceivingAgent) -> None:
         self.key = key
         self.agent = agent
-        # This is the agent's round-robin queue. The sequence joins the queue when there are messages to deliver.
+        # The sequence joins this round-robin queue of its agent when it has messages to deliver.
         self.queue = agent.queue_of(key.priority)
         # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
         # whether committed or not. ``in_flight`` has the last number of each span that is still being committed.
@@ -870,7 +147,8 @@ class ReceivingAgent:
             return None
         for queue in self._queues:
             if queue:
-                return queue.popitem(last=False)[0]
+                sequence, _ = queue.popitem(last=False)
+                return sequence
         return None
 
 
@@ -926,6 +204,7 @@ class DurableReceiver:
         # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
         self._lasts: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
+        # A heap of (time, serial number, action, argument). ``settle`` calls ``action(now, argument)``.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``settle`` checks each of them.
         self._touched: dict[ReceivingAgent, None] = {}
@@ -1276,6 +555,7 @@ class DurableReceiver:
         left: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> list[ReceiverEffect]:
+        """Delete the waiting messages that were reassigned. The arguments are those of ``keep_assigned``."""
         effects: list[ReceiverEffect] = []
         head = state.head()
         waiting = state.waiting
@@ -1288,7 +568,7 @@ class DurableReceiver:
                 state.waiting.append(pending)
                 continue
             parts = list(parts_in(pending.span.first, pending.span.last, left))
-            if len(parts) == 1 and parts[0][2]:
+            if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
                 state.waiting.append(pending)
                 continue
             self._end(pending)
@@ -1324,13 +604,20 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def next_deadline(self) -> float | None:
-        return self.timers[0][0] if self.timers else None
+        if not self.timers:
+            return None
+        due_at, _, _, _ = self.timers[0]
+        return due_at
 
     def _at(self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object) -> None:
         self._serial += 1
         heappush(self.timers, (when, self._serial, action, argument))
         if len(self.timers) > 2 * (self._expiring + len(self.sequences)) + SPARE:
-            self.timers[:] = [timer for timer in self.timers if not _is_over(timer[3])]
+            self.timers[:] = [
+                (due_at, serial, callback, subject)
+                for due_at, serial, callback, subject in self.timers
+                if not _is_over(subject)
+            ]
             heapify(self.timers)
 
     def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
@@ -1350,7 +637,10 @@ class DurableReceiver:
         return ()
 
     def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        return (Gap(sequence.key, sequence.last),) if sequence.undone_at == sequence.last == sequence.accepted else ()
+        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
+        if sequence.undone_at == sequence.last == sequence.accepted:
+            return (Gap(sequence.key, sequence.last),)
+        return ()
 
     def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
         sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
@@ -1361,8 +651,11 @@ class DurableReceiver:
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         """Fire the due timers, start all possible deliveries, and return ``effects`` with the new effects added."""
         timers = self.timers
-        while timers and timers[0][0] <= now:
-            _, _, action, argument = heappop(timers)
+        while timers:
+            due_at, _, action, argument = timers[0]
+            if due_at > now:
+                break
+            heappop(timers)
             effects += action(now, argument)
         for agent in self._touched:
             effects += self._deliver(now, agent)
@@ -1477,4 +770,8 @@ class DurableReceiver:
 
 
 def _is_over(argument: object) -> bool:
-    return isinstance(argument, tuple) and argument[1].is_gone
+    """Whether a timer's argument is that of ``_expire``, for a span that has ended."""
+    if not isinstance(argument, tuple):
+        return False
+    _, pending = argument
+    return bool(pending.is_gone)

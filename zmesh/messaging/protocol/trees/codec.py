@@ -18,7 +18,7 @@ from zmesh.base.records import (
 )
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TopicFrame, decode_topic_frame
-from zmesh.messaging.protocol.plumtree import (
+from zmesh.messaging.protocol.trees.plumtree import (
     MAX_SENT_HOPS,
     BroadcastFrame,
     Gone,
@@ -35,7 +35,8 @@ _encode = msgspec.msgpack.Encoder().encode
 # -- broadcast trees: the payloads of TREE records (docs/spec/08-broadcast-trees.md) -----------------------------------
 
 SIGNATURE_BYTES: Final = 64
-TREE_TOPIC: Final = b"*\0"  # the topic of all messages in broadcast trees
+# All messages in broadcast trees have this topic.
+TREE_TOPIC: Final = b"*\0"
 
 
 class LeaveTree(Struct, array_like=True, frozen=True, tag=5):
