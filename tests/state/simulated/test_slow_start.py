@@ -10,6 +10,7 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from zmesh.base.process.threads import in_thread
+from zmesh.node.network import node_of
 from zmesh.state.strong import replica_lifecycle
 
 
@@ -149,6 +150,21 @@ async def test_the_default_timeout_is_5_s_for_a_store_that_has_started(mesh: Dir
     with pytest.raises(zmesh.MinorityPartition):
         await put(laptop)
     assert mesh.now - began == pytest.approx(5.0, abs=0.5)
+
+
+@pytest.mark.parametrize(("slowdown", "options", "waited_s"), [(3, {}, 15), (10, {}, 30), (3, {"timeout_s": 5.0}, 5)])
+@directed
+async def test_overloaded_cpus_stretch_only_the_default_timeout(mesh, slowdown, options, waited_s):
+    desk = await mesh.node("desk", preset="patient")
+    laptop = await mesh.node("laptop", voter=False, preset="patient")
+    await put(laptop)
+    await asyncio.sleep(1.0)
+    node_of(laptop.network).plane.runtime.timers.set_slowdown(slowdown)
+    desk.host.pause()
+    began = mesh.now
+    with pytest.raises(zmesh.MinorityPartition):
+        await put(laptop, **options)
+    assert mesh.now - began == pytest.approx(waited_s, abs=0.5)
 
 
 @directed
