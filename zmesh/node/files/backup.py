@@ -236,7 +236,7 @@ def _copy_journals(
                 shutil.copyfile(source, copy)
     for client in clients.values():
         client.ask(FinishCopies(), None)
-    released = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
+    released: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
     if not all(released):
         raise _Disturbed(
             "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
