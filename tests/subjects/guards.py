@@ -38,7 +38,7 @@ from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.security import Act, Tokens
 from zmesh.testing.scenario import Draw, Settings, Subject
 from zmesh.testing.simulation import Place, program
-from zmesh.testing.storage import HEADER_BYTES, SHARDS_NAME
+from zmesh.testing.storage import HEADER, SHARDS_NAME
 from zmesh.testing.storage import NAME as STRONG_NAME
 from zmesh.testing.world import Host, World
 
@@ -566,8 +566,8 @@ def _stored(host: Host) -> str:
     """The Raft store's file, and the rows of the weak store: its file is a log, which also has the deleted ones."""
     content, shards = host.disk.open(SHARDS_NAME).read(), {}
     while content:
-        end = HEADER_BYTES + int.from_bytes(content[:4])
-        for shard, *change in msgspec.msgpack.decode(content[HEADER_BYTES:end]):
+        end = HEADER.size + int.from_bytes(content[:4])
+        for shard, *change in msgspec.msgpack.decode(content[HEADER.size:end]):
             if isinstance(shard, int):
                 shards[shard] = {} if change[1] is None else shards.get(shard, {}) | change[1]
         content = content[end:]

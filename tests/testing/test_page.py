@@ -84,5 +84,5 @@ def test_pytest_shows_the_verdict_that_is_on_the_page(tmp_path: Path) -> None:
 
 def test_every_checker_and_every_call_is_on_the_page() -> None:
     named = [name for name in histories.__all__ if name.startswith("check_")]
-    named += [call.__name__ for call in histories.PrintableCall.__subclasses__()]
+    named += [call.__name__ for call in histories.operations.PrintableCall.__subclasses__()]
     assert [name for name in named if name not in HISTORIES] == []
