@@ -82,7 +82,7 @@ class Mailboxes(dict[int, Mailbox]):
                 return f"being handled by agent {agent_id}, which is closed"
             return f"being handled by agent {agent_id}"
         last_started = self.handlers.last_started_agent
-        if last_started in self and self[last_started].is_starting(origin, number):
+        if last_started is not None and last_started in self and self[last_started].is_starting(origin, number):
             return f"next in line for the handler of agent {last_started}"
         for batch, _ in self.handlers.waiting.among(origin, range(number, number + 1)):
             queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left

@@ -36,9 +36,6 @@ from zmesh.base.limits import (
 )
 from zmesh.base.model import Encoding, is_number
 from zmesh.errors import ProtocolViolation, UsageError
-from zmesh.messaging.protocol.durable.codec import (
-    DurableRecord,
-)
 from zmesh.messaging.protocol.progress import Progress as Progress
 
 # PROBE asks for an immediate acknowledgement.
@@ -218,7 +215,7 @@ def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGrou
     return traced_group
 
 
-def trace_of(record_group: RecordGroup | TopicRecordGroup | DurableRecord) -> TraceHeaders | None:
+def trace_of(record_group: msgspec.Struct) -> TraceHeaders | None:
     """Return the trace headers of a record group or a durable message, or None if there are none."""
     return getattr(record_group, "trace", None)
 
