@@ -203,15 +203,15 @@ class EagerStarter:
             initial = self._context
         loop = self._loop
         spare = self._spare
-        if spare is not None:
-            task, body, context = spare
-        if spare is None or task.done():
+        if spare is None or spare[0].done():
             body = _TaskBody()
             context = initial.copy()
             body.send = body.begin
             task = loop.create_task(body, context=context)
-        elif context[OWNER] is not initial[OWNER]:
-            context.run(OWNER.set, initial[OWNER])
+        else:
+            task, body, context = spare
+            if context[OWNER] is not initial[OWNER]:
+                context.run(OWNER.set, initial[OWNER])
         self._spare = None
         self.current = task, context
         enter_task(loop, task)
