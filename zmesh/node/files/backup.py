@@ -25,7 +25,7 @@ from msgspec import Struct
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.encryption import KEY, StorageKey, find_key, key_file
 from zmesh.base.sqlite.files import connect, is_of_contents, with_suffix_added
-from zmesh.base.system import file_access, full_sync, open_private, read_from_disk, rename
+from zmesh.base.system import HAS_UNIX_SOCKETS, file_access, full_sync, open_private, read_from_disk, rename
 from zmesh.base.version import __version__
 from zmesh.errors import JournalError, UsageError
 from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, FinishCopies, NoFileService, ReleaseCopies
@@ -35,9 +35,11 @@ from zmesh.security.crypto.keys import FileLock, sync_directory
 from zmesh.security.keystore import RESTORED_ON, Keystore, StateFiles, default_node_name
 from zmesh.state.backup import purge_raft_copy
 
+# A system without Unix sockets has regular files in their place.
+SOCKET_FILES: Final = () if HAS_UNIX_SOCKETS else ("clients", "door", "files")
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
-    *("clients", "door", "files"),  # On Windows, these sockets are regular files.
+    *SOCKET_FILES,
     "*.address",
     # These belong to a running process.
     *("lock", "*.lock", "running.json", "gateway.json"),
