@@ -155,11 +155,12 @@ async def test_the_default_timeout_is_5_s_for_a_store_that_has_started(mesh: Dir
 @pytest.mark.parametrize(("slowdown", "options", "waited_s"), [(3, {}, 15), (10, {}, 30), (3, {"timeout_s": 5.0}, 5)])
 @directed
 async def test_overloaded_cpus_stretch_only_the_default_timeout(mesh, slowdown, options, waited_s):
-    desk = await mesh.node("desk", preset="patient")
-    laptop = await mesh.node("laptop", voter=False, preset="patient")
+    timings = zmesh.Timings(suspect_after_s=60.0, dead_after_s=90.0)
+    desk = await mesh.node("desk", timings=timings)
+    laptop = await mesh.node("laptop", voter=False, timings=timings)
     await put(laptop)
     await asyncio.sleep(1.0)
-    node_of(laptop.network).plane.runtime.timers.set_slowdown(slowdown)
+    (await laptop.call(node_of, laptop.network)).plane.runtime.timers.set_slowdown(slowdown)
     desk.host.pause()
     began = mesh.now
     with pytest.raises(zmesh.MinorityPartition):
