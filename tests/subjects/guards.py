@@ -567,7 +567,7 @@ def _stored(host: Host) -> str:
     content, shards = host.disk.open(SHARDS_NAME).read(), {}
     while content:
         end = HEADER.size + int.from_bytes(content[:4])
-        for shard, *change in msgspec.msgpack.decode(content[HEADER.size:end]):
+        for shard, *change in msgspec.msgpack.decode(content[HEADER.size : end]):
             if isinstance(shard, int):
                 shards[shard] = {} if change[1] is None else shards.get(shard, {}) | change[1]
         content = content[end:]
