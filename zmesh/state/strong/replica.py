@@ -637,10 +637,10 @@ class PendingRequests:
         self._proposals = []
         readers = self._readers
         self._readers = []
-        if readers:
-            ticket = 0
-            if not self._is_closed:
-                ticket, effects = self._machine.read(self._clock(), is_urgent=self._is_urgent)
+        if readers and self._is_closed:
+            _answer(readers, False)
+        elif readers:
+            ticket, effects = self._machine.read(self._clock(), is_urgent=self._is_urgent)
             if ticket:
                 self._reads.append((ticket, readers))
                 self._perform(effects)
