@@ -45,7 +45,7 @@ from zmesh.serialization.encoding import Mismatch, is_json, reader_of
 from zmesh.state.budget import StoreUsage
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Get
-from zmesh.state.strong.authorized_store import authorized
+from zmesh.state.strong.client.authorized_store import authorized
 
 MAX_STORES: Final = 1024  # cached stores; clients of a gateway can name any function
 

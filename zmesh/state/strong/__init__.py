@@ -18,7 +18,6 @@ can replace the group. Raft and the key-value state machine are in ``state/proto
 - ``members``: founds the group, changes and announces its members, and leaves it
 - ``voters``: which nodes should be members, and which should vote
 - ``access_check``: the mesh's policy for requests
-- ``authorized_store``: applies that policy above a store that does not, for jobs in etcd
 - ``disk``: the interface of a replica's disk, and its implementation in a file
 - ``tables``: the SQLite tables of ``strong.sqlite``
 - ``etcd_store``: ``StrongStore`` on an external etcd
