@@ -6,7 +6,8 @@ event loop sends all that was appended: a ``Link`` sends it as one frame, ``Loca
 This is the hot path. ``Agent.send`` touches the attributes of an outbox directly, because a method call would cost as
 much as the rest of the send. ``Outbox.append`` is the same code as a method, and shows which invariants must hold.
 
-``ReceivedMessage``, below, is what handlers get.
+``ReceivedMessage``, which handlers get, refers to the outbox for its answers. That class, ``Origin`` and ``StreamState``
+must stay in this module: if a job's step returns a message, the stored history names their module.
 """
 
 from __future__ import annotations
@@ -220,18 +221,21 @@ class WaitingSender:
     def __init__(self, priority: int, mailbox: int | None, size: int = 0, ticket: int = 0) -> None:
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.priority = priority
-        self.mailbox = mailbox  # the agent whose mailbox the message is for, if it is for one
+        # The message is for this agent's mailbox. Answers have none.
+        self.mailbox = mailbox
         self.size = size
         self.ticket = ticket
-        self.held_by: FullMailbox[WaitingSender] | None = None  # the full mailbox that it waits for, or has waited for
+        # The sender waits, or has waited, for this full mailbox.
+        self.held_by: FullMailbox[WaitingSender] | None = None
 
     async def wait(self) -> None:
-        """Wait until it may continue."""
+        """Wait until the sender may continue."""
         try:
             await self.future
         except asyncio.CancelledError:
             if self.held_by is not None and not self.future.cancelled():
-                _wake_all(self.held_by.give_back())  # it was released, but sends nothing
+                # The sender was released but sends nothing, so pass its allowance on.
+                _wake_all(self.held_by.give_back())
             raise
 
     def is_over(self) -> bool:
@@ -256,7 +260,8 @@ class Route(Struct, eq=False):
     encoding: Encoding = BYTES
     is_job_work: bool = False
     options: SendOptions | None = None  # The route of an agent's messages was made from these options.
-    payloads: list[bytes] | None = None  # of this route's open record group, if it has one
+    # While the route has an open record group, senders append to this list of it.
+    payloads: list[bytes] | None = None
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open record group."""
@@ -295,21 +300,32 @@ class OpenRequest(Struct, eq=False):
 
     future: Future[AgentMessage]
     route: Route
-    deadline: float  # by the node's clock
+    deadline: float  # The deadline is measured by the node's clock.
     timeout_s: float
-    number: int = 0  # of its record; ask ``Outbox.number_of``
-    offset: int | None = None  # at which a stream begins
-    options: tuple[tuple[Kind, bytes], ...] = ()  # the WATCH and CREDIT records that follow it
+    # The record's number is 0 while the request is being gathered. ``Outbox.number_of`` assigns it.
+    number: int = 0
+    offset: int | None = None  # A stream begins at this item.
+    options: tuple[tuple[Kind, bytes], ...] = ()  # These WATCH and CREDIT records follow the request.
 
 
-Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
-LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
-TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
-GROUP_OVERHEAD_BYTES: Final = 37  # the longest header of a record group
-MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
+class _Gathering(Struct):
+    """A record group that is still collecting the requests of one route."""
+
+    route: Route
+    record_group: RecordGroup
+    requests: list[OpenRequest]
+
+
+# A label is the message id and the time (ms since the epoch) that a user gave a message.
+Label = tuple[str, int]
+LABEL_OVERHEAD_BYTES: Final = 12  # A frame needs this much for the timestamp and the header of the id.
+TRACE_OVERHEAD_BYTES: Final = 64  # The names of the trace headers, and their own record group, need this much.
+GROUP_OVERHEAD_BYTES: Final = 37  # No header of a record group is longer.
+# With more consecutive messages on one route, a separate record group is cheaper than interleaving.
+MAX_INTERLEAVED_RUN: Final = 4
 # Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
 COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
-# Looked up once: they are on the hot path.
+# These enum members are looked up once, because the hot path uses them.
 MESSAGE = Kind.MESSAGE
 INTERLEAVED = Kind.INTERLEAVED
 REQUEST = Kind.REQUEST
@@ -367,35 +383,38 @@ class Outbox(SendQueue):
         super().__init__(room)
         self.thread = LoopThread(loop)
         self._call_soon = loop.call_soon
-        self.origin = origin  # of the messages that come from the other side
-        self.receipt_prefix = receipt_prefix  # with a record's number behind it: the id of a message sent
+        self.origin = origin  # Messages from the other side have this origin.
+        self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
         self._flush_scheduled = False
-        self._lone_request = 0  # the number of the last record that came alone: a reply to it is sent at once
+        # This record was the last to arrive alone, so a reply to it is sent at once.
+        self._lone_request = 0
         self._open_route: Route | None = None
         self._control_route: Route | None = None
-        self.refused: dict[int, tuple[str, str]] = {}  # records that the receiver refused: cause and detail
-        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # by agent of the other side: its full mailbox
-        self._about: Route | None = None  # the route that ``append_about`` used last
+        self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
+        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
+        self._about: Route | None = None  # ``append_about`` reuses its last route.
         self.record_groups: list[RecordGroup] = []
         self.correlations: list[int] = []
-        # With ``timestamps``: the columns of the last record group whose messages have labels.
+        # These two lists are the columns of the last record group whose messages have labels.
         self.ids: list[str] = []
         self.timestamps: list[int] = []
         self.next_record = 1
-        self.takes_interleaved = False  # the other side has announced that it does
-        # Of the last INTERLEAVED record group: its payloads, its routes, and the first record without its own address.
+        self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
+        # The last INTERLEAVED record group has these payloads and routes. Its records from ``_unaddressed`` on have no
+        # address of their own, and implicitly repeat the last one.
         self._interleaved: list[bytes] = []
         self._addresses: dict[Route, tuple[int, int, int]] = {}
         self._unaddressed = 0
-        self.requests: dict[int, OpenRequest] = {}  # by number; ``end_record_group`` adds those that are gathered
-        self._gathered: list[list[OpenRequest]] = []  # those of the last record groups, which have no numbers yet
-        self._gathered_from = 0  # the number that the first of them gets
-        # By agent: the last of these record groups.
-        self._gathering: dict[int, tuple[Route, RecordGroup, list[OpenRequest]]] = {}
-        self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
-        self.earliest_deadline = inf  # no request in ``requests`` ends before it
-        self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
-        self.preamble: Callable[[], None] | None = None  # see ``set_preamble``
+        self.requests: dict[int, OpenRequest] = {}  # These numbered requests await their answers.
+        # These requests have no numbers yet. There is one list per record group.
+        self._gathered: list[list[OpenRequest]] = []
+        self._gathered_from = 0  # The first of them gets this number.
+        # Each agent maps to the record group that gathers its requests.
+        self._gathering: dict[int, _Gathering] = {}
+        self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
+        self.earliest_deadline = inf  # No open request times out earlier.
+        self.times_forgotten = 0  # The other side has dropped its session, and the answers it owed, this many times.
+        self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
 
     def set_preamble(self, send: Callable[[], None]) -> None:
         """Call ``send`` once, before the next record is added, so that it can send records ahead of that one.
@@ -454,25 +473,25 @@ class Outbox(SendQueue):
                 self.end_record_group()
             record_group = self._add_record_group(route)
             record_group.payloads.append(payload)
-            if record_group.correlations is not None:  # of a stream
+            if record_group.correlations is not None:  # The request opens a stream.
                 record_group.correlations.append(request.offset or 0)
             self.next_record += 1
             self.add_numbered_request(request, self.next_record - 1)
             self.flush_soonest()
             return
         gathering = self._gathering.get(route.to_agent)
-        if gathering is None or gathering[0] is not route:
+        if gathering is None or gathering.route is not route:
             if not self._gathered:
                 self.end_record_group()
                 self._gathered_from = self.next_record
-            gathering = self._gathering[route.to_agent] = route, self._add_record_group(route), []
-            self._gathered.append(gathering[2])
+            gathering = self._gathering[route.to_agent] = _Gathering(route, self._add_record_group(route), [])
+            self._gathered.append(gathering.requests)
             self.schedule_flush()
-        _, record_group, requests = gathering
+        record_group = gathering.record_group
         record_group.payloads.append(payload)
-        requests.append(request)
+        gathering.requests.append(request)
         self.next_record += 1
-        if request.options:  # every stream has some
+        if request.options:  # Every stream has options.
             self.next_record += len(request.options)
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
             if record_group.correlations is not None:
@@ -500,7 +519,7 @@ class Outbox(SendQueue):
                 request.number = number
                 known[number] = request
                 number += 1
-        if number < self.next_record:  # the remaining numbers were reserved for options
+        if number < self.next_record:  # The remaining numbers were reserved for options.
             for requests in self._gathered:
                 self._add_options(requests)
         self._gathered.clear()
@@ -510,7 +529,7 @@ class Outbox(SendQueue):
         """Add the WATCH and CREDIT records of numbered requests that share a route."""
         route = requests[0].route
         for kind in (WATCH, Kind.CREDIT):
-            found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
+            found = {each.number: payload for each in requests for option, payload in each.options if option is kind}
             if found:
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
                 self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
@@ -524,8 +543,9 @@ class Outbox(SendQueue):
         if size > INLINE_BYTES or self.budget <= 0:
             self.send_answer(route, payload, correlation, priority)
             return
+        # The rest is ``append``, inlined to save a call for each reply.
         payloads = route.payloads
-        if payloads is None:  # from here on, ``append`` written out
+        if payloads is None:
             payloads = self.open_record_group(route)
         payloads.append(payload)
         self.correlations.append(correlation)
@@ -625,7 +645,8 @@ class Outbox(SendQueue):
             return None
         payloads = record_group.payloads
         addresses = self.correlations
-        repeats = self.next_record - self._unaddressed  # of the last address, which were implied so far
+        # This many records have implicitly repeated the last address, which must now be written out for them.
+        repeats = self.next_record - self._unaddressed
         if repeats:
             if repeats >= MAX_INTERLEAVED_RUN:
                 return None
@@ -640,7 +661,7 @@ class Outbox(SendQueue):
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
         """Convert a record group if it has a few messages without options. Returns whether it has."""
         if not (
-            self.frame_bytes <= FRAME_BYTES  # in larger frames, the receiver needs each agent's share of the bytes
+            self.frame_bytes <= FRAME_BYTES  # In larger frames, the receiver needs each agent's share of the bytes.
             and trace_of(record_group) is None
             and record_group.message_type < SEALED
             and record_group.ids is None
@@ -697,12 +718,13 @@ class Outbox(SendQueue):
             record_group.encoding = route.encoding
         if route.is_job_work:
             record_group = of_job(record_group)
+        # Records of these kinds refer to a request, or to an offset in a stream.
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             record_group.correlations = self.correlations = []
         if trace is not None:
             record_group.trace = trace
             self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
-        if self.frame_bytes > FRAME_BYTES:  # a smaller frame stays far below ``MAX_PART_BYTES`` with any headers
+        if self.frame_bytes > FRAME_BYTES:  # A smaller frame stays far below ``MAX_PART_BYTES`` with any headers.
             self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
         return record_group  # type: ignore[no-any-return]  # one of these classes
@@ -724,7 +746,7 @@ class Outbox(SendQueue):
             self._number_gathered()
         record_groups = self.record_groups
         self.record_groups = []
-        if self._interleaved:  # an idle link must not keep these payloads
+        if self._interleaved:  # An idle link must not keep these payloads alive.
             self._interleaved = []
             self._addresses.clear()
         return record_groups
@@ -735,7 +757,7 @@ class Outbox(SendQueue):
         The other messages of its route must have them too.
         """
         if route.payloads is None:
-            self.end_record_group()  # its messages may have no labels, so it must not be continued
+            self.end_record_group()  # The open record group may have no labels, so it must not be continued.
             self.open_record_group(route)
             self.ids = self.record_groups[-1].ids = []
             self.timestamps = self.record_groups[-1].timestamps = []
@@ -774,7 +796,8 @@ class Outbox(SendQueue):
     def cause_of(self, number: int) -> str:
         """The cause if a record was lost or refused, as far as this node knows; empty if it was not."""
         if number in self.refused:
-            return self.refused[number][0]
+            cause, _ = self.refused[number]
+            return cause
         return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
 
     # -- what a link and the local outbox do differently ---------------------------------------------------------------
@@ -836,7 +859,8 @@ class Outbox(SendQueue):
         """Send a payload of any size, a chunk at a time as credit allows. Returns the number of its last record."""
 
 
-MAX_FULL_MAILBOXES: Final = 10_000  # agents of one node: as many as it may have
+# A peer can report this many full mailboxes, which is as many agents as a node may have.
+MAX_FULL_MAILBOXES: Final = 10_000
 
 
 class FullMailboxes:
@@ -857,7 +881,8 @@ class FullMailboxes:
             outbox.end_record_group()
         if control.priority > full_mailbox.level:
             for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
-                _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for
+                # Otherwise these senders would use up the credit that senders to other agents wait for.
+                _hold(full_mailbox, waiter)
         _wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
 
     async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
@@ -913,8 +938,9 @@ class AckWaiters:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._thread = LoopThread(loop)
-        self.waiting: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap
-        self._tie = count()  # futures themselves cannot be compared
+        # This heap has (record number, tie breaker, future). The tie breaker keeps futures from being compared.
+        self.waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._tie = count()
 
     async def wait(self, number: int) -> None:
         """Wait until the record is acknowledged. Raises the error that ``fail`` is given."""
@@ -926,8 +952,11 @@ class AckWaiters:
     def acknowledge(self, below: int) -> None:
         """Wake the tasks that wait for records below this number, which have all arrived."""
         heap = self.waiting
-        while heap and heap[0][0] < below:
-            _, _, future = heapq.heappop(heap)
+        while heap:
+            number, _, future = heap[0]
+            if number >= below:
+                break
+            heapq.heappop(heap)
             if not future.done():
                 future.set_result(None)
 
@@ -958,10 +987,12 @@ class PriorityLock:
                 await waiter.wait()
             except asyncio.CancelledError:
                 if waiter.held_by is None and not waiter.future.cancelled():
-                    self.leave()  # this task was given the lock, and does not use it
+                    # This task was given the lock but does not use it, so pass the lock on.
+                    self.leave()
                 raise
             if waiter.held_by is None:
-                return  # the lock has stayed taken, by this task now
+                # The previous holder has handed the lock directly to this task.
+                return
         self.is_taken = True
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
@@ -973,7 +1004,8 @@ class PriorityLock:
             waiter = self._waiters.take()
             if not waiter.is_over():
                 waiter.future.set_result(None)
-                return  # the lock stays taken
+                # The lock stays taken, so that no newcomer can overtake the waiter.
+                return
         self.is_taken = False
 
 
@@ -984,13 +1016,13 @@ class StreamState:
     """
 
     __slots__ = ("interval_s", "progress_at", "source", "waiter")
-    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
+    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # See ``Origin``.
 
     def __init__(self) -> None:
-        self.interval_s = inf  # between two keepalives
-        self.progress_at = inf  # when the next sign is due
+        self.interval_s = inf  # Keepalives are sent at this interval.
+        self.progress_at = inf  # The next keepalive is due at this time.
         self.source = StreamSource()
-        self.waiter: Future[None] | None = None  # what the producer waits for while there is no credit
+        self.waiter: Future[None] | None = None  # The producer awaits this while it has no credit.
 
     def granted(self, items: int, size: int) -> None:
         """The requester has granted this many items and bytes of the stream."""
@@ -998,7 +1030,8 @@ class StreamState:
             self.waiter.set_result(None)
 
 
-MESSAGE_TYPES = tuple(MessageType) * 2  # as they are on the wire: the second ones are those of sealed messages
+# This table is indexed by the type on the wire. Its second half serves sealed messages.
+MESSAGE_TYPES = tuple(MessageType) * 2
 PRIORITIES = tuple(MessagePriority)
 
 
@@ -1019,13 +1052,13 @@ class Origin:
         is_retained: bool = False,
         on_progress: Callable[[int], None] | None = None,
     ) -> None:
-        self.clock = clock  # of deadlines; messages without one have ``float``, which returns 0.0
+        self.clock = clock  # Deadlines use this clock. Without deadlines, ``float`` serves as a clock that stays at 0.
         self.node_id = node_id
-        self.id_prefix = id_prefix  # with the record's number behind it: the message id
-        self.outbox: Outbox | None = None  # for answers
+        self.id_prefix = id_prefix  # A message's id is this prefix and its record number.
+        self.outbox: Outbox | None = None  # Answers go to this outbox.
         self.group = group
-        self.is_retained = is_retained  # these messages were published before their receiver joined
-        self.on_progress = on_progress  # for durable messages: called with the number of one that makes progress
+        self.is_retained = is_retained  # Retained messages were published before their receiver joined.
+        self.on_progress = on_progress  # A durable message reports its progress by calling this with its number.
 
 
 class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
@@ -1040,14 +1073,14 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     _origin: Origin | None = None
     _number: int = 0
-    # Of a request that was read by iteration, until it is answered.
+    # A request that was read by iteration keeps its outbox here until it is answered.
     _reply_to: Outbox | None = field(default=None, name="_answers_to")
-    _deadline: float | None = None  # of a request, by the clock of its origin
+    _deadline: float | None = None  # A request's deadline is measured by the clock of its origin.
     _is_cancelled: bool = False
     _key: str = ""
-    _group: str | None = None  # of a message to one member of a queue
+    _group: str | None = None  # Only a message to one member of a queue group names its group here.
     _is_stream: bool = False
-    _offset: int = 0  # of a stream: the items that its requester has already
+    _offset: int = 0  # The requester of a stream already has this many items.
     _stream_state: StreamState | None = field(default=None, name="_response_options")
     _trace: TraceHeaders | None = None
 
@@ -1118,7 +1151,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
         payload = checked_progress(fraction, text)
         if self._origin.on_progress is not None:
             self._origin.on_progress(self._number)
-        outbox = self._origin.outbox  # None for durable and published messages
+        outbox = self._origin.outbox  # Durable and published messages have none.
         if outbox is not None and outbox.closed is None:
             outbox.thread.check()
             if outbox.budget <= 0:
@@ -1135,9 +1168,9 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 def received_messages(
     record_group: RecordGroup, first: int, timestamp: int, origin: Origin
 ) -> Iterator[ReceivedMessage]:
-    """The messages of a record group, made one by one when they are needed.
+    """Build the messages of a record group lazily.
 
-    ``map`` over columns keeps the loop in C: 110 ns a message, instead of 170 ns with a generator.
+    ``map`` over columns keeps the loop in C: 110 ns per message, instead of 170 ns with a generator.
     """
     message_type = MESSAGE_TYPES[record_group.message_type]
     priority = PRIORITIES[record_group.priority]
@@ -1176,19 +1209,25 @@ def received_messages(
     )
 
 
-_LOW_DIGITS: Final = [f"{number:03x}" for number in range(4096)]
+_LOW_COUNT: Final = 0x1000
+_LOW_DIGITS: Final = [f"{number:03x}" for number in range(_LOW_COUNT)]
 
 
 def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
     """The ids of successive messages: the prefix, and the number in hexadecimal digits.
 
-    Joining two texts takes a third of the time that formatting a number does.
+    The last three digits come from a table, because joining two strings is three times as fast as formatting a number.
     """
-    high, low = divmod(first, 4096)
-    digits = _LOW_DIGITS[low : low + amount] if high else [f"{n:x}" for n in range(low, min(low + amount, 4096))]
-    ids = map(add, repeat(f"{prefix}{high:x}" if high else prefix), digits)
-    beyond = low + amount - 4096
-    return chain(ids, message_ids(prefix, first + amount - beyond, beyond)) if beyond > 0 else ids
+    high, low = divmod(first, _LOW_COUNT)
+    if high:
+        ids = map(add, repeat(f"{prefix}{high:x}"), _LOW_DIGITS[low : low + amount])
+    else:
+        # Small numbers have no leading zeros, so they cannot use the table.
+        ids = map(add, repeat(prefix), [f"{number:x}" for number in range(low, min(low + amount, _LOW_COUNT))])
+    beyond = low + amount - _LOW_COUNT
+    if beyond > 0:
+        return chain(ids, message_ids(prefix, first + amount - beyond, beyond))
+    return ids
 
 
 def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
@@ -1201,7 +1240,10 @@ def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origi
 
 
 def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """Build the messages that a queue group delivers to one of its members."""
+    """Build the messages that a queue group delivers to one of its members.
+
+    Each payload begins with a head: the group's name, a zero byte, one byte for the key's length, and the key.
+    """
     from_agent = record_group.from_agent
     to_agent = record_group.to_agent
     priority = PRIORITIES[record_group.priority]
@@ -1211,7 +1253,8 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
     group = ""
     key = ""
     for number, payload, message_id in zip(count(first), record_group.payloads, ids):
-        if not (head and payload.startswith(head)):  # most have the group and the key of the one before
+        # Most messages have the same head as the previous one, which need not be parsed again.
+        if not (head and payload.startswith(head)):
             name, _, content = payload.partition(b"\0")
             end = 1 + content[0] if content else 0
             group = name.decode("utf-8", "replace")
@@ -1248,21 +1291,21 @@ def messages_with_options(messages: Iterable[ReceivedMessage], options: Broadcas
 
 def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages that a publisher has retained."""
-    for r in records:
+    for record in records:
         yield ReceivedMessage(
-            r.from_agent,
+            record.from_agent,
             None,
-            r.payload,
+            record.payload,
             MessageType.BROADCAST,
-            r.timestamp,
+            record.timestamp,
             0,
             MessagePriority.NORMAL,
-            f"{origin.id_prefix}{r.number:x}",
-            r.encoding,
+            f"{origin.id_prefix}{record.number:x}",
+            record.encoding,
             origin,
-            r.number,
-            _key=r.key,
-            _trace=classes_header(r.classes),
+            record.number,
+            _key=record.key,
+            _trace=classes_header(record.classes),
         )
 
 
