@@ -24,9 +24,10 @@ from throughput import ONE_WAY, run_one_way
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 from zmesh.base.model import now_ms
-from zmesh.messaging.outbox import Origin, received_messages
+from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession
+from zmesh.messaging.received import received_messages
 
 # -- the stages --------------------------------------------------------------------------------------------------------
 

@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 
 from tests.support.real_meshes import until
-from zmesh.messaging.outbox import FullMailboxes, PriorityLock, SendQueue
+from zmesh.messaging.links.full_mailboxes import FullMailboxes
+from zmesh.messaging.outbox import SendQueue
 from zmesh.messaging.protocol.backpressure import PriorityQueue
 from zmesh.messaging.protocol.frames import AllowanceUpdate
+from zmesh.messaging.waiters import PriorityLock
 
 
 class Window(SendQueue):

@@ -6,22 +6,19 @@ event loop sends all that was appended: a ``Link`` sends it as one frame, ``Loca
 This is the hot path. ``Agent.send`` touches the attributes of an outbox directly, because a method call would cost as
 much as the rest of the send. ``Outbox.append`` is the same code as a method, and shows which invariants must hold.
 
-``ReceivedMessage``, which handlers get, refers to the outbox for its answers. That class, ``Origin`` and ``StreamState``
-must stay in this module: if a job's step returns a message, the stored history names their module.
+``ReceivedMessage``, which handlers get, refers to the outbox for its answers. That class, ``Origin`` and
+``StreamState`` must stay here: if a job's step returns a message, the stored history names their module.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 from abc import ABC, abstractmethod
 from asyncio import Future
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from copy import copy
-from itertools import chain, count, repeat
 from math import inf
-from operator import add
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
@@ -37,12 +34,11 @@ from zmesh.base.limits import (
 from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
-from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
+from zmesh.messaging.protocol.backpressure import FullMailbox, TicketQueue
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,
     TRACEPARENT_CHARS,
-    AllowanceUpdate,
     ControlMessage,
     EncodedRecordGroup,
     Kind,
@@ -58,13 +54,9 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
-from zmesh.messaging.protocol.topics import RetainedMessage
-from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace, classes_header
+from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace
 from zmesh.messaging.validation import SendOptions
-
-if TYPE_CHECKING:
-    from zmesh.messaging.protocol.frames import BroadcastOptions
-
+from zmesh.messaging.waiters import WaitingSender, take_waiting_senders
 
 NORMAL = MessagePriority.NORMAL
 HIGH = MessagePriority.HIGH
@@ -167,7 +159,7 @@ class SendQueue(ABC):
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
         """Take out the senders to this mailbox whose priority is above that one, in order."""
-        return _take_waiting(self.waiters, mailbox, above)
+        return take_waiting_senders(self.waiters, mailbox, above)
 
     def wake_waiters(self, room: int) -> None:
         """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
@@ -211,36 +203,6 @@ class SendQueue(ABC):
     @abstractmethod
     def credit_wanted(self) -> None:
         """Ask for credit for a waiting sender, if nothing else will bring it."""
-
-
-class WaitingSender:
-    """A sender that waits: for credit, for the lock on large messages, or for a full mailbox."""
-
-    __slots__ = ("future", "held_by", "mailbox", "priority", "size", "ticket")
-
-    def __init__(self, priority: int, mailbox: int | None, size: int = 0, ticket: int = 0) -> None:
-        self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.priority = priority
-        # The message is for this agent's mailbox. Answers have none.
-        self.mailbox = mailbox
-        self.size = size
-        self.ticket = ticket
-        # The sender waits, or has waited, for this full mailbox.
-        self.held_by: FullMailbox[WaitingSender] | None = None
-
-    async def wait(self) -> None:
-        """Wait until the sender may continue."""
-        try:
-            await self.future
-        except asyncio.CancelledError:
-            if self.held_by is not None and not self.future.cancelled():
-                # The sender was released but sends nothing, so pass its allowance on.
-                _wake_all(self.held_by.give_back())
-            raise
-
-    def is_over(self) -> bool:
-        """Whether the sender was cancelled, or its link was closed."""
-        return self.future.done()
 
 
 class Route(Struct, eq=False):
@@ -859,156 +821,6 @@ class Outbox(SendQueue):
         """Send a payload of any size, a chunk at a time as credit allows. Returns the number of its last record."""
 
 
-# A peer can report this many full mailboxes, which is as many agents as a node may have.
-MAX_FULL_MAILBOXES: Final = 10_000
-
-
-class FullMailboxes:
-    """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them."""
-
-    def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
-        """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
-        full_mailbox = outbox.full_mailboxes.get(control.agent)
-        if control.allowance is None:
-            if full_mailbox is not None:
-                del outbox.full_mailboxes[control.agent]
-                _wake_all(full_mailbox.free())
-            return
-        if full_mailbox is None:
-            if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
-                return
-            full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
-            outbox.end_record_group()
-        if control.priority > full_mailbox.level:
-            for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
-                # Otherwise these senders would use up the credit that senders to other agents wait for.
-                _hold(full_mailbox, waiter)
-        _wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
-
-    async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
-        """Wait until a message may go to that agent. Raises ``PeerLost``."""
-        full_mailbox = outbox.full_mailboxes.get(to_agent)
-        if full_mailbox is None or full_mailbox.may_send(priority):
-            return
-        waiter = WaitingSender(priority, to_agent)
-        _hold(full_mailbox, waiter)
-        await waiter.wait()
-
-    def forget(self, outbox: Outbox) -> None:
-        """Release all senders: the peer has forgotten that it holds them back, and says so again if it must."""
-        for agent in list(outbox.full_mailboxes):
-            _wake_all(outbox.full_mailboxes.pop(agent).free())
-
-    def fail(self, outbox: Outbox, error: NetworkError) -> None:
-        """Fail all waiting senders, because the session is over."""
-        full_mailboxes = list(outbox.full_mailboxes.values())
-        outbox.full_mailboxes.clear()
-        for full_mailbox in full_mailboxes:
-            for waiter in full_mailbox.free():
-                if not waiter.future.done():
-                    waiter.future.set_exception(type(error)(*error.args))
-
-
-def _hold(full_mailbox: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:
-    waiter.held_by = full_mailbox
-    full_mailbox.wait(waiter.priority, waiter)
-
-
-def _take_waiting(waiters: PriorityQueue[WaitingSender], mailbox: int, above: int) -> list[WaitingSender]:
-    taken = []
-    for waiter in waiters.clear():
-        if waiter.mailbox == mailbox and waiter.priority > above:
-            taken.append(waiter)
-        else:
-            waiters.put(waiter.priority, waiter)
-    return taken
-
-
-def _wake_all(waiters: Iterable[WaitingSender]) -> None:
-    for waiter in waiters:
-        if not waiter.future.done():
-            waiter.future.set_result(None)
-
-
-class AckWaiters:
-    """Tasks that wait for the acknowledgement of a record, by its number."""
-
-    __slots__ = ("_loop", "_thread", "_tie", "waiting")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._thread = LoopThread(loop)
-        # This heap has (record number, tie breaker, future). The tie breaker keeps futures from being compared.
-        self.waiting: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._tie = count()
-
-    async def wait(self, number: int) -> None:
-        """Wait until the record is acknowledged. Raises the error that ``fail`` is given."""
-        self._thread.check()
-        future: asyncio.Future[None] = self._loop.create_future()
-        heapq.heappush(self.waiting, (number, next(self._tie), future))
-        await future
-
-    def acknowledge(self, below: int) -> None:
-        """Wake the tasks that wait for records below this number, which have all arrived."""
-        heap = self.waiting
-        while heap:
-            number, _, future = heap[0]
-            if number >= below:
-                break
-            heapq.heappop(heap)
-            if not future.done():
-                future.set_result(None)
-
-    def fail(self, error: NetworkError) -> None:
-        """Fail all tasks, because no more acknowledgements will come. Each gets its own exception and traceback."""
-        heap = self.waiting
-        self.waiting = []
-        for _, _, future in heap:
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
-
-
-class PriorityLock:
-    """A lock that waiting tasks get in the order of their priority."""
-
-    __slots__ = ("_waiters", "is_taken")
-
-    def __init__(self) -> None:
-        self.is_taken = False
-        self._waiters: PriorityQueue[WaitingSender] = PriorityQueue()
-
-    async def enter(self, priority: int, mailbox: int | None = None) -> None:
-        """Wait for the lock, and for ``mailbox`` if that is full meanwhile. ``leave`` must follow."""
-        while self.is_taken:
-            waiter = WaitingSender(priority, mailbox)
-            self._waiters.put(priority, waiter)
-            try:
-                await waiter.wait()
-            except asyncio.CancelledError:
-                if waiter.held_by is None and not waiter.future.cancelled():
-                    # This task was given the lock but does not use it, so pass the lock on.
-                    self.leave()
-                raise
-            if waiter.held_by is None:
-                # The previous holder has handed the lock directly to this task.
-                return
-        self.is_taken = True
-
-    def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        """As ``SendQueue.take_waiting``."""
-        return _take_waiting(self._waiters, mailbox, above)
-
-    def leave(self) -> None:
-        while self._waiters:
-            waiter = self._waiters.take()
-            if not waiter.is_over():
-                waiter.future.set_result(None)
-                # The lock stays taken, so that no newcomer can overtake the waiter.
-                return
-        self.is_taken = False
-
-
 class StreamState:
     """The receiver's state for a request: how often its requester wants keepalives, and the credit for stream items.
 
@@ -1028,11 +840,6 @@ class StreamState:
         """The requester has granted this many items and bytes of the stream."""
         if self.source.granted(items, size) and self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
-
-
-# This table is indexed by the type on the wire. Its second half serves sealed messages.
-MESSAGE_TYPES = tuple(MessageType) * 2
-PRIORITIES = tuple(MessagePriority)
 
 
 class Origin:
@@ -1163,171 +970,6 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
             f"AgentMessage(from_agent={self.from_agent}, to_agent={self.to_agent}, payload={_abridged(self.payload)}, "
             f"message_type={self.message_type.name}, message_id={self.message_id!r}, sender_node={self.sender_node!r})"
         )
-
-
-def received_messages(
-    record_group: RecordGroup, first: int, timestamp: int, origin: Origin
-) -> Iterator[ReceivedMessage]:
-    """Build the messages of a record group lazily.
-
-    ``map`` over columns keeps the loop in C: 110 ns per message, instead of 170 ns with a generator.
-    """
-    message_type = MESSAGE_TYPES[record_group.message_type]
-    priority = PRIORITIES[record_group.priority]
-    payloads = record_group.payloads
-    if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
-        return iter(
-            (
-                ReceivedMessage(
-                    record_group.from_agent,
-                    record_group.to_agent,
-                    payloads[0],
-                    message_type,
-                    timestamp,
-                    record_group.ttl_ms,
-                    priority,
-                    f"{origin.id_prefix}{first:x}",
-                    record_group.encoding,
-                    origin,
-                    first,
-                ),
-            )
-        )
-    return map(
-        ReceivedMessage,
-        repeat(record_group.from_agent),
-        repeat(record_group.to_agent),
-        payloads,
-        repeat(message_type),
-        record_group.timestamps or repeat(timestamp),
-        repeat(record_group.ttl_ms),
-        repeat(priority),
-        record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
-        repeat(record_group.encoding),
-        repeat(origin),
-        count(first),
-    )
-
-
-_LOW_COUNT: Final = 0x1000
-_LOW_DIGITS: Final = [f"{number:03x}" for number in range(_LOW_COUNT)]
-
-
-def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
-    """The ids of successive messages: the prefix, and the number in hexadecimal digits.
-
-    The last three digits come from a table, because joining two strings is three times as fast as formatting a number.
-    """
-    high, low = divmod(first, _LOW_COUNT)
-    if high:
-        ids = map(add, repeat(f"{prefix}{high:x}"), _LOW_DIGITS[low : low + amount])
-    else:
-        # Small numbers have no leading zeros, so they cannot use the table.
-        ids = map(add, repeat(prefix), [f"{number:x}" for number in range(low, min(low + amount, _LOW_COUNT))])
-    beyond = low + amount - _LOW_COUNT
-    if beyond > 0:
-        return chain(ids, message_ids(prefix, first + amount - beyond, beyond))
-    return ids
-
-
-def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages of a record group of stream requests, each with the offset at which its stream begins."""
-    messages = received_messages(record_group, first, timestamp, origin)
-    for message, offset in zip(messages, record_group.correlations or (), strict=True):
-        message._is_stream = True
-        message._offset = offset
-        yield message
-
-
-def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """Build the messages that a queue group delivers to one of its members.
-
-    Each payload begins with a head: the group's name, a zero byte, one byte for the key's length, and the key.
-    """
-    from_agent = record_group.from_agent
-    to_agent = record_group.to_agent
-    priority = PRIORITIES[record_group.priority]
-    kind = MessageType.BROADCAST
-    ids = message_ids(origin.id_prefix, first, len(record_group.payloads))
-    head = b""
-    group = ""
-    key = ""
-    for number, payload, message_id in zip(count(first), record_group.payloads, ids):
-        # Most messages have the same head as the previous one, which need not be parsed again.
-        if not (head and payload.startswith(head)):
-            name, _, content = payload.partition(b"\0")
-            end = 1 + content[0] if content else 0
-            group = name.decode("utf-8", "replace")
-            key = content[1:end].decode("utf-8", "replace")
-            head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
-        content = payload[len(head) :] if head else b""
-        yield ReceivedMessage(
-            from_agent,
-            to_agent,
-            content,
-            kind,
-            timestamp,
-            0,
-            priority,
-            message_id,
-            record_group.encoding,
-            origin,
-            number,
-            _key=key,
-            _group=group,
-        )
-
-
-def messages_with_options(messages: Iterable[ReceivedMessage], options: BroadcastOptions) -> Iterator[ReceivedMessage]:
-    """The same messages, with the id, timestamp, type, priority and ttl that their sender chose."""
-    for message in messages:
-        message.message_id = options.message_id
-        message.timestamp = options.timestamp
-        message.ttl = options.ttl_ms
-        message.message_type = MESSAGE_TYPES[options.message_type]
-        message.priority = PRIORITIES[options.priority]
-        yield message
-
-
-def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages that a publisher has retained."""
-    for record in records:
-        yield ReceivedMessage(
-            record.from_agent,
-            None,
-            record.payload,
-            MessageType.BROADCAST,
-            record.timestamp,
-            0,
-            MessagePriority.NORMAL,
-            f"{origin.id_prefix}{record.number:x}",
-            record.encoding,
-            origin,
-            record.number,
-            _key=record.key,
-            _trace=classes_header(record.classes),
-        )
-
-
-def of_trace(messages: Iterable[ReceivedMessage], headers: TraceHeaders) -> Iterator[ReceivedMessage]:
-    """The same messages, as parts of a trace."""
-    for message in messages:
-        message._trace = headers
-        yield message
-
-
-def of_own_traces(messages: Iterable[ReceivedMessage], parents: list[str]) -> Iterator[ReceivedMessage]:
-    """The same messages, each in the trace of its ``traceparent``."""
-    for message, parent in zip(messages, parents, strict=True):
-        message._trace = {"traceparent": parent}
-        yield message
-
-
-def from_origin(messages: Iterable[ReceivedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
-    """The same messages, from another origin."""
-    for message in messages:
-        message._origin = origin
-        yield message
 
 
 def _abridged(payload: bytes) -> str:

@@ -39,7 +39,7 @@ from zmesh.errors import (
     StoreFull,
     UnknownAgent,
 )
-from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, received_messages
+from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.frames import (
     Kind,
     Progress,
@@ -52,6 +52,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
+from zmesh.messaging.received import received_messages
 
 logger = logging.getLogger("zmesh.requests")
 TOO_LATE: Final = (

@@ -20,9 +20,10 @@ from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.mailboxes.mailbox import QUERY
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
+from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES
 from zmesh.messaging.runtime import NodeRuntime
 
 STALLED_S: Final = 1.0  # If a work item takes longer than this, the items behind it may be reassigned.

@@ -49,7 +49,7 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import HIGH, Origin, of_trace, retained_messages
+from zmesh.messaging.outbox import HIGH, Origin
 from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, PRIORITIES
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import (
@@ -62,6 +62,7 @@ from zmesh.messaging.protocol.topic_codec import (
     decode_unicast,
 )
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.received import of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act

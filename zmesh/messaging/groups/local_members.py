@@ -24,15 +24,7 @@ from zmesh.messaging.groups.backpressure.busy_notices import BusyNotices
 from zmesh.messaging.groups.backpressure.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
-from zmesh.messaging.outbox import (
-    PRIORITIES,
-    Origin,
-    ReceivedMessage,
-    message_ids,
-    messages_with_options,
-    of_trace,
-    retained_messages,
-)
+from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
@@ -42,6 +34,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.received import PRIORITIES, message_ids, messages_with_options, of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose

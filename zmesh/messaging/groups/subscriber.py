@@ -39,10 +39,7 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import (
-    Origin,
-    from_origin,
-)
+from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.arrivals import FrameArrivals, LastArrival, TopicGap
 from zmesh.messaging.protocol.frames import (
     RETAINED,
@@ -66,6 +63,7 @@ from zmesh.messaging.protocol.topics import (
     SubscriberEffect,
     TopicSubscriber,
 )
+from zmesh.messaging.received import from_origin
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress, SubscribeSocket

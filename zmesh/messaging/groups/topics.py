@@ -51,7 +51,7 @@ from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
+from zmesh.messaging.outbox import BYTES, Origin, ReceivedMessage, SendQueue
 from zmesh.messaging.pacing import START_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
@@ -89,9 +89,11 @@ from zmesh.messaging.protocol.topics import (
     SubscriberLagging,
     TopicPublisher,
 )
+from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.messaging.validation import check_encoding
+from zmesh.messaging.waiters import AckWaiters
 from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")

@@ -12,6 +12,7 @@ records of different kinds.
 - ``peer_clocks``: reports peers whose clocks differ from this machine's.
 - ``loopback``: the equivalent of a link between agents of the same node.
 - ``dispatcher``: passes each incoming record to the component for its kind.
+- ``full_mailboxes``: holds back the messages for agents whose mailboxes are full.
 - ``access_check``: authorizes incoming messages by the policy.
 - ``receipts``: whether a message was sent, delivered and handled.
 - ``status_reports``: what this node knows about a message id.

@@ -11,20 +11,13 @@ from typing import Any
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
+from zmesh.messaging.links.full_mailboxes import FullMailboxes
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import (
-    FullMailboxes,
-    Outbox,
-    of_own_traces,
-    of_trace,
-    queued_messages,
-    received_messages,
-    stream_messages,
-)
+from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import REFUSED, OpenRequests
 from zmesh.messaging.protocol.frames import (
     SEALED,
@@ -39,6 +32,7 @@ from zmesh.messaging.protocol.frames import (
     decode_control,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.received import of_own_traces, of_trace, queued_messages, received_messages, stream_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message

@@ -13,9 +13,10 @@ from typing import Final
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
-from zmesh.messaging.outbox import Label, Outbox, PriorityLock, Route
+from zmesh.messaging.outbox import Label, Outbox, Route
 from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Kind, RecordGroup, of_job, traced, with_encoding
 from zmesh.messaging.protocol.session import SendSession
+from zmesh.messaging.waiters import PriorityLock
 from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)

@@ -28,7 +28,7 @@ from zmesh.messaging.links.large_payloads import BURST_FRAME_BYTES, FrameOutbox,
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.links.reserve import UrgentReserve
 from zmesh.messaging.losses import messages_among
-from zmesh.messaging.outbox import PRIORITIES, AckWaiters, Origin, Outbox, WaitingSender
+from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pacing import QueuePace, SendPacer
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
@@ -63,7 +63,9 @@ from zmesh.messaging.protocol.session import (
     UnacknowledgedFrame,
     Verdict,
 )
+from zmesh.messaging.received import PRIORITIES
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.waiters import AckWaiters, WaitingSender
 from zmesh.transport.interfaces import PeerAddress
 
 # A released connection stays open for this long, so that it can send its last acknowledgement.

@@ -16,10 +16,11 @@ from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
-from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, Route
+from zmesh.messaging.outbox import Label, Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import ControlMessage, OutcomeReport, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.waiters import AckWaiters
 
 HIGH: Final = int(MessagePriority.HIGH)
 # Once this many bytes are waiting or being handled, senders must wait for the handlers.

@@ -6,9 +6,9 @@ from typing import Final
 
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
 from zmesh.base.model import MessagePriority
-from zmesh.messaging.outbox import WaitingSender
 from zmesh.messaging.protocol.backpressure import PriorityQueue
 from zmesh.messaging.protocol.session import SendSession
+from zmesh.messaging.waiters import WaitingSender
 
 HIGH: Final = int(MessagePriority.HIGH)
 CRITICAL: Final = int(MessagePriority.CRITICAL)

@@ -15,8 +15,9 @@ from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.handlers import HandlerOwner
 from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
+from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES, message_ids
 from zmesh.messaging.runtime import NodeRuntime
 
 # With fewer messages than this on average, the general path is faster.

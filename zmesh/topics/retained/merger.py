@@ -16,8 +16,9 @@ from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.local_members import id_prefix_of, opened_record, topic_of
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
-from zmesh.messaging.outbox import Origin, ReceivedMessage, retained_messages
+from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.received import retained_messages
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.crdt import SHARDS

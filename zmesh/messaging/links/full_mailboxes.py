@@ -1,0 +1,69 @@
+"""The sender's side of a mailbox's backpressure: messages for a full mailbox wait, and all others pass them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.errors import NetworkError
+from zmesh.messaging.outbox import (
+    Outbox,
+)
+from zmesh.messaging.protocol.backpressure import FullMailbox
+from zmesh.messaging.protocol.frames import (
+    AllowanceUpdate,
+)
+from zmesh.messaging.waiters import WaitingSender, wake_all
+
+# A peer can report this many full mailboxes, which is as many agents as a node may have.
+MAX_FULL_MAILBOXES: Final = 10_000
+
+
+class FullMailboxes:
+    """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them."""
+
+    def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
+        """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
+        full_mailbox = outbox.full_mailboxes.get(control.agent)
+        if control.allowance is None:
+            if full_mailbox is not None:
+                del outbox.full_mailboxes[control.agent]
+                wake_all(full_mailbox.free())
+            return
+        if full_mailbox is None:
+            if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
+                return
+            full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
+            outbox.end_record_group()
+        if control.priority > full_mailbox.level:
+            for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
+                # Otherwise these senders would use up the credit that senders to other agents wait for.
+                _hold(full_mailbox, waiter)
+        wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
+
+    async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
+        """Wait until a message may go to that agent. Raises ``PeerLost``."""
+        full_mailbox = outbox.full_mailboxes.get(to_agent)
+        if full_mailbox is None or full_mailbox.may_send(priority):
+            return
+        waiter = WaitingSender(priority, to_agent)
+        _hold(full_mailbox, waiter)
+        await waiter.wait()
+
+    def forget(self, outbox: Outbox) -> None:
+        """Release all senders: the peer has forgotten that it holds them back, and says so again if it must."""
+        for agent in list(outbox.full_mailboxes):
+            wake_all(outbox.full_mailboxes.pop(agent).free())
+
+    def fail(self, outbox: Outbox, error: NetworkError) -> None:
+        """Fail all waiting senders, because the session is over."""
+        full_mailboxes = list(outbox.full_mailboxes.values())
+        outbox.full_mailboxes.clear()
+        for full_mailbox in full_mailboxes:
+            for waiter in full_mailbox.free():
+                if not waiter.future.done():
+                    waiter.future.set_exception(type(error)(*error.args))
+
+
+def _hold(full_mailbox: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:
+    waiter.held_by = full_mailbox
+    full_mailbox.wait(waiter.priority, waiter)

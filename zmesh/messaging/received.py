@@ -1,0 +1,193 @@
+"""Builds the ``ReceivedMessage`` objects that handlers get, from the records of a frame.
+
+The functions return iterators, so a message is created only when its agent is ready for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, count, repeat
+from operator import add
+from typing import Final
+
+from zmesh.base.model import MessagePriority, MessageType
+from zmesh.messaging.outbox import (
+    Origin,
+    ReceivedMessage,
+)
+from zmesh.messaging.protocol.frames import (
+    BroadcastOptions,
+    RecordGroup,
+    TraceHeaders,
+)
+from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.tracing import classes_header
+
+# This table is indexed by the type on the wire. Its second half serves sealed messages.
+MESSAGE_TYPES = tuple(MessageType) * 2
+PRIORITIES = tuple(MessagePriority)
+
+
+def received_messages(
+    record_group: RecordGroup, first: int, timestamp: int, origin: Origin
+) -> Iterator[ReceivedMessage]:
+    """Build the messages of a record group lazily.
+
+    ``map`` over columns keeps the loop in C: 110 ns per message, instead of 170 ns with a generator.
+    """
+    message_type = MESSAGE_TYPES[record_group.message_type]
+    priority = PRIORITIES[record_group.priority]
+    payloads = record_group.payloads
+    if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
+        return iter(
+            (
+                ReceivedMessage(
+                    record_group.from_agent,
+                    record_group.to_agent,
+                    payloads[0],
+                    message_type,
+                    timestamp,
+                    record_group.ttl_ms,
+                    priority,
+                    f"{origin.id_prefix}{first:x}",
+                    record_group.encoding,
+                    origin,
+                    first,
+                ),
+            )
+        )
+    return map(
+        ReceivedMessage,
+        repeat(record_group.from_agent),
+        repeat(record_group.to_agent),
+        payloads,
+        repeat(message_type),
+        record_group.timestamps or repeat(timestamp),
+        repeat(record_group.ttl_ms),
+        repeat(priority),
+        record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
+        repeat(record_group.encoding),
+        repeat(origin),
+        count(first),
+    )
+
+
+_LOW_COUNT: Final = 0x1000
+_LOW_DIGITS: Final = [f"{number:03x}" for number in range(_LOW_COUNT)]
+
+
+def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
+    """The ids of successive messages: the prefix, and the number in hexadecimal digits.
+
+    The last three digits come from a table, because joining two strings is three times as fast as formatting a number.
+    """
+    high, low = divmod(first, _LOW_COUNT)
+    if high:
+        ids = map(add, repeat(f"{prefix}{high:x}"), _LOW_DIGITS[low : low + amount])
+    else:
+        # Small numbers have no leading zeros, so they cannot use the table.
+        ids = map(add, repeat(prefix), [f"{number:x}" for number in range(low, min(low + amount, _LOW_COUNT))])
+    beyond = low + amount - _LOW_COUNT
+    if beyond > 0:
+        return chain(ids, message_ids(prefix, first + amount - beyond, beyond))
+    return ids
+
+
+def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
+    """The messages of a record group of stream requests, each with the offset at which its stream begins."""
+    messages = received_messages(record_group, first, timestamp, origin)
+    for message, offset in zip(messages, record_group.correlations or (), strict=True):
+        message._is_stream = True
+        message._offset = offset
+        yield message
+
+
+def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
+    """Build the messages that a queue group delivers to one of its members.
+
+    Each payload begins with a head: the group's name, a zero byte, one byte for the key's length, and the key.
+    """
+    from_agent = record_group.from_agent
+    to_agent = record_group.to_agent
+    priority = PRIORITIES[record_group.priority]
+    kind = MessageType.BROADCAST
+    ids = message_ids(origin.id_prefix, first, len(record_group.payloads))
+    head = b""
+    group = ""
+    key = ""
+    for number, payload, message_id in zip(count(first), record_group.payloads, ids):
+        # Most messages have the same head as the previous one, which need not be parsed again.
+        if not (head and payload.startswith(head)):
+            name, _, content = payload.partition(b"\0")
+            end = 1 + content[0] if content else 0
+            group = name.decode("utf-8", "replace")
+            key = content[1:end].decode("utf-8", "replace")
+            head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
+        content = payload[len(head) :] if head else b""
+        yield ReceivedMessage(
+            from_agent,
+            to_agent,
+            content,
+            kind,
+            timestamp,
+            0,
+            priority,
+            message_id,
+            record_group.encoding,
+            origin,
+            number,
+            _key=key,
+            _group=group,
+        )
+
+
+def messages_with_options(messages: Iterable[ReceivedMessage], options: BroadcastOptions) -> Iterator[ReceivedMessage]:
+    """The same messages, with the id, timestamp, type, priority and ttl that their sender chose."""
+    for message in messages:
+        message.message_id = options.message_id
+        message.timestamp = options.timestamp
+        message.ttl = options.ttl_ms
+        message.message_type = MESSAGE_TYPES[options.message_type]
+        message.priority = PRIORITIES[options.priority]
+        yield message
+
+
+def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
+    """The messages that a publisher has retained."""
+    for record in records:
+        yield ReceivedMessage(
+            record.from_agent,
+            None,
+            record.payload,
+            MessageType.BROADCAST,
+            record.timestamp,
+            0,
+            MessagePriority.NORMAL,
+            f"{origin.id_prefix}{record.number:x}",
+            record.encoding,
+            origin,
+            record.number,
+            _key=record.key,
+            _trace=classes_header(record.classes),
+        )
+
+
+def of_trace(messages: Iterable[ReceivedMessage], headers: TraceHeaders) -> Iterator[ReceivedMessage]:
+    """The same messages, as parts of a trace."""
+    for message in messages:
+        message._trace = headers
+        yield message
+
+
+def of_own_traces(messages: Iterable[ReceivedMessage], parents: list[str]) -> Iterator[ReceivedMessage]:
+    """The same messages, each in the trace of its ``traceparent``."""
+    for message, parent in zip(messages, parents, strict=True):
+        message._trace = {"traceparent": parent}
+        yield message
+
+
+def from_origin(messages: Iterable[ReceivedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
+    """The same messages, from another origin."""
+    for message in messages:
+        message._origin = origin
+        yield message
