@@ -6,21 +6,19 @@ event loop sends all that was appended: a ``Link`` sends it as one frame, ``Loca
 This is the hot path. ``Agent.send`` touches the attributes of an outbox directly, because a method call would cost as
 much as the rest of the send. ``Outbox.append`` is the same code as a method, and shows which invariants must hold.
 
-``ReceivedMessage``, below, is what handlers get.
+``ReceivedMessage``, which handlers get, refers to the outbox for its answers. That class, ``Origin`` and
+``StreamState`` must stay here: if a job's step returns a message, the stored history names their module.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 from abc import ABC, abstractmethod
 from asyncio import Future
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from copy import copy
-from itertools import chain, count, repeat
 from math import inf
-from operator import add
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
@@ -36,12 +34,11 @@ from zmesh.base.limits import (
 from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
-from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
+from zmesh.messaging.protocol.backpressure import FullMailbox, TicketQueue
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,
     TRACEPARENT_CHARS,
-    AllowanceUpdate,
     ControlMessage,
     EncodedRecordGroup,
     Kind,
@@ -57,13 +54,9 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
-from zmesh.messaging.protocol.topics import RetainedMessage
-from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace, classes_header
+from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace
 from zmesh.messaging.validation import SendOptions
-
-if TYPE_CHECKING:
-    from zmesh.messaging.protocol.frames import BroadcastOptions
-
+from zmesh.messaging.waiters import WaitingSender, take_waiting_senders
 
 NORMAL = MessagePriority.NORMAL
 HIGH = MessagePriority.HIGH
@@ -166,7 +159,7 @@ class SendQueue(ABC):
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
         """Take out the senders to this mailbox whose priority is above that one, in order."""
-        return _take_waiting(self.waiters, mailbox, above)
+        return take_waiting_senders(self.waiters, mailbox, above)
 
     def wake_waiters(self, room: int) -> None:
         """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
@@ -212,33 +205,6 @@ class SendQueue(ABC):
         """Ask for credit for a waiting sender, if nothing else will bring it."""
 
 
-class WaitingSender:
-    """A sender that waits: for credit, for the lock on large messages, or for a full mailbox."""
-
-    __slots__ = ("future", "held_by", "mailbox", "priority", "size", "ticket")
-
-    def __init__(self, priority: int, mailbox: int | None, size: int = 0, ticket: int = 0) -> None:
-        self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.priority = priority
-        self.mailbox = mailbox  # the agent whose mailbox the message is for, if it is for one
-        self.size = size
-        self.ticket = ticket
-        self.held_by: FullMailbox[WaitingSender] | None = None  # the full mailbox that it waits for, or has waited for
-
-    async def wait(self) -> None:
-        """Wait until it may continue."""
-        try:
-            await self.future
-        except asyncio.CancelledError:
-            if self.held_by is not None and not self.future.cancelled():
-                _wake_all(self.held_by.give_back())  # it was released, but sends nothing
-            raise
-
-    def is_over(self) -> bool:
-        """Whether the sender was cancelled, or its link was closed."""
-        return self.future.done()
-
-
 class Route(Struct, eq=False):
     """The fields that all records of a record group share.
 
@@ -256,7 +222,8 @@ class Route(Struct, eq=False):
     encoding: Encoding = BYTES
     is_job_work: bool = False
     options: SendOptions | None = None  # The route of an agent's messages was made from these options.
-    payloads: list[bytes] | None = None  # of this route's open record group, if it has one
+    # While the route has an open record group, senders append to this list of it.
+    payloads: list[bytes] | None = None
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open record group."""
@@ -295,21 +262,32 @@ class OpenRequest(Struct, eq=False):
 
     future: Future[AgentMessage]
     route: Route
-    deadline: float  # by the node's clock
+    deadline: float  # The deadline is measured by the node's clock.
     timeout_s: float
-    number: int = 0  # of its record; ask ``Outbox.number_of``
-    offset: int | None = None  # at which a stream begins
-    options: tuple[tuple[Kind, bytes], ...] = ()  # the WATCH and CREDIT records that follow it
+    # The record's number is 0 while the request is being gathered. ``Outbox.number_of`` assigns it.
+    number: int = 0
+    offset: int | None = None  # A stream begins at this item.
+    options: tuple[tuple[Kind, bytes], ...] = ()  # These WATCH and CREDIT records follow the request.
 
 
-Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
-LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
-TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
-GROUP_OVERHEAD_BYTES: Final = 37  # the longest header of a record group
-MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
+class _Gathering(Struct):
+    """A record group that is still collecting the requests of one route."""
+
+    route: Route
+    record_group: RecordGroup
+    requests: list[OpenRequest]
+
+
+# A label is the message id and the time (ms since the epoch) that a user gave a message.
+Label = tuple[str, int]
+LABEL_OVERHEAD_BYTES: Final = 12  # A frame needs this much for the timestamp and the header of the id.
+TRACE_OVERHEAD_BYTES: Final = 64  # The names of the trace headers, and their own record group, need this much.
+GROUP_OVERHEAD_BYTES: Final = 37  # No header of a record group is longer.
+# With more consecutive messages on one route, a separate record group is cheaper than interleaving.
+MAX_INTERLEAVED_RUN: Final = 4
 # Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
 COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
-# Looked up once: they are on the hot path.
+# These enum members are looked up once, because the hot path uses them.
 MESSAGE = Kind.MESSAGE
 INTERLEAVED = Kind.INTERLEAVED
 REQUEST = Kind.REQUEST
@@ -367,35 +345,38 @@ class Outbox(SendQueue):
         super().__init__(room)
         self.thread = LoopThread(loop)
         self._call_soon = loop.call_soon
-        self.origin = origin  # of the messages that come from the other side
-        self.receipt_prefix = receipt_prefix  # with a record's number behind it: the id of a message sent
+        self.origin = origin  # Messages from the other side have this origin.
+        self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
         self._flush_scheduled = False
-        self._lone_request = 0  # the number of the last record that came alone: a reply to it is sent at once
+        # This record was the last to arrive alone, so a reply to it is sent at once.
+        self._lone_request = 0
         self._open_route: Route | None = None
         self._control_route: Route | None = None
-        self.refused: dict[int, tuple[str, str]] = {}  # records that the receiver refused: cause and detail
-        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # by agent of the other side: its full mailbox
-        self._about: Route | None = None  # the route that ``append_about`` used last
+        self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
+        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
+        self._about: Route | None = None  # ``append_about`` reuses its last route.
         self.record_groups: list[RecordGroup] = []
         self.correlations: list[int] = []
-        # With ``timestamps``: the columns of the last record group whose messages have labels.
+        # These two lists are the columns of the last record group whose messages have labels.
         self.ids: list[str] = []
         self.timestamps: list[int] = []
         self.next_record = 1
-        self.takes_interleaved = False  # the other side has announced that it does
-        # Of the last INTERLEAVED record group: its payloads, its routes, and the first record without its own address.
+        self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
+        # The last INTERLEAVED record group has these payloads and routes. Its records from ``_unaddressed`` on have no
+        # address of their own, and implicitly repeat the last one.
         self._interleaved: list[bytes] = []
         self._addresses: dict[Route, tuple[int, int, int]] = {}
         self._unaddressed = 0
-        self.requests: dict[int, OpenRequest] = {}  # by number; ``end_record_group`` adds those that are gathered
-        self._gathered: list[list[OpenRequest]] = []  # those of the last record groups, which have no numbers yet
-        self._gathered_from = 0  # the number that the first of them gets
-        # By agent: the last of these record groups.
-        self._gathering: dict[int, tuple[Route, RecordGroup, list[OpenRequest]]] = {}
-        self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
-        self.earliest_deadline = inf  # no request in ``requests`` ends before it
-        self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
-        self.preamble: Callable[[], None] | None = None  # see ``set_preamble``
+        self.requests: dict[int, OpenRequest] = {}  # These numbered requests await their answers.
+        # These requests have no numbers yet. There is one list per record group.
+        self._gathered: list[list[OpenRequest]] = []
+        self._gathered_from = 0  # The first of them gets this number.
+        # Each agent maps to the record group that gathers its requests.
+        self._gathering: dict[int, _Gathering] = {}
+        self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
+        self.earliest_deadline = inf  # No open request times out earlier.
+        self.times_forgotten = 0  # The other side has dropped its session, and the answers it owed, this many times.
+        self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
 
     def set_preamble(self, send: Callable[[], None]) -> None:
         """Call ``send`` once, before the next record is added, so that it can send records ahead of that one.
@@ -454,25 +435,25 @@ class Outbox(SendQueue):
                 self.end_record_group()
             record_group = self._add_record_group(route)
             record_group.payloads.append(payload)
-            if record_group.correlations is not None:  # of a stream
+            if record_group.correlations is not None:  # The request opens a stream.
                 record_group.correlations.append(request.offset or 0)
             self.next_record += 1
             self.add_numbered_request(request, self.next_record - 1)
             self.flush_soonest()
             return
         gathering = self._gathering.get(route.to_agent)
-        if gathering is None or gathering[0] is not route:
+        if gathering is None or gathering.route is not route:
             if not self._gathered:
                 self.end_record_group()
                 self._gathered_from = self.next_record
-            gathering = self._gathering[route.to_agent] = route, self._add_record_group(route), []
-            self._gathered.append(gathering[2])
+            gathering = self._gathering[route.to_agent] = _Gathering(route, self._add_record_group(route), [])
+            self._gathered.append(gathering.requests)
             self.schedule_flush()
-        _, record_group, requests = gathering
+        record_group = gathering.record_group
         record_group.payloads.append(payload)
-        requests.append(request)
+        gathering.requests.append(request)
         self.next_record += 1
-        if request.options:  # every stream has some
+        if request.options:  # Every stream has options.
             self.next_record += len(request.options)
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
             if record_group.correlations is not None:
@@ -500,7 +481,7 @@ class Outbox(SendQueue):
                 request.number = number
                 known[number] = request
                 number += 1
-        if number < self.next_record:  # the remaining numbers were reserved for options
+        if number < self.next_record:  # The remaining numbers were reserved for options.
             for requests in self._gathered:
                 self._add_options(requests)
         self._gathered.clear()
@@ -510,7 +491,7 @@ class Outbox(SendQueue):
         """Add the WATCH and CREDIT records of numbered requests that share a route."""
         route = requests[0].route
         for kind in (WATCH, Kind.CREDIT):
-            found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
+            found = {each.number: payload for each in requests for option, payload in each.options if option is kind}
             if found:
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
                 self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
@@ -524,8 +505,9 @@ class Outbox(SendQueue):
         if size > INLINE_BYTES or self.budget <= 0:
             self.send_answer(route, payload, correlation, priority)
             return
+        # The rest is ``append``, inlined to save a call for each reply.
         payloads = route.payloads
-        if payloads is None:  # from here on, ``append`` written out
+        if payloads is None:
             payloads = self.open_record_group(route)
         payloads.append(payload)
         self.correlations.append(correlation)
@@ -625,7 +607,8 @@ class Outbox(SendQueue):
             return None
         payloads = record_group.payloads
         addresses = self.correlations
-        repeats = self.next_record - self._unaddressed  # of the last address, which were implied so far
+        # This many records have implicitly repeated the last address, which must now be written out for them.
+        repeats = self.next_record - self._unaddressed
         if repeats:
             if repeats >= MAX_INTERLEAVED_RUN:
                 return None
@@ -640,7 +623,7 @@ class Outbox(SendQueue):
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
         """Convert a record group if it has a few messages without options. Returns whether it has."""
         if not (
-            self.frame_bytes <= FRAME_BYTES  # in larger frames, the receiver needs each agent's share of the bytes
+            self.frame_bytes <= FRAME_BYTES  # In larger frames, the receiver needs each agent's share of the bytes.
             and trace_of(record_group) is None
             and record_group.message_type < SEALED
             and record_group.ids is None
@@ -697,12 +680,13 @@ class Outbox(SendQueue):
             record_group.encoding = route.encoding
         if route.is_job_work:
             record_group = of_job(record_group)
+        # Records of these kinds refer to a request, or to an offset in a stream.
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             record_group.correlations = self.correlations = []
         if trace is not None:
             record_group.trace = trace
             self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
-        if self.frame_bytes > FRAME_BYTES:  # a smaller frame stays far below ``MAX_PART_BYTES`` with any headers
+        if self.frame_bytes > FRAME_BYTES:  # A smaller frame stays far below ``MAX_PART_BYTES`` with any headers.
             self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
         return record_group  # type: ignore[no-any-return]  # one of these classes
@@ -724,7 +708,7 @@ class Outbox(SendQueue):
             self._number_gathered()
         record_groups = self.record_groups
         self.record_groups = []
-        if self._interleaved:  # an idle link must not keep these payloads
+        if self._interleaved:  # An idle link must not keep these payloads alive.
             self._interleaved = []
             self._addresses.clear()
         return record_groups
@@ -735,7 +719,7 @@ class Outbox(SendQueue):
         The other messages of its route must have them too.
         """
         if route.payloads is None:
-            self.end_record_group()  # its messages may have no labels, so it must not be continued
+            self.end_record_group()  # The open record group may have no labels, so it must not be continued.
             self.open_record_group(route)
             self.ids = self.record_groups[-1].ids = []
             self.timestamps = self.record_groups[-1].timestamps = []
@@ -774,7 +758,8 @@ class Outbox(SendQueue):
     def cause_of(self, number: int) -> str:
         """The cause if a record was lost or refused, as far as this node knows; empty if it was not."""
         if number in self.refused:
-            return self.refused[number][0]
+            cause, _ = self.refused[number]
+            return cause
         return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
 
     # -- what a link and the local outbox do differently ---------------------------------------------------------------
@@ -836,147 +821,6 @@ class Outbox(SendQueue):
         """Send a payload of any size, a chunk at a time as credit allows. Returns the number of its last record."""
 
 
-MAX_FULL_MAILBOXES: Final = 10_000  # agents of one node: as many as it may have
-
-
-class FullMailboxes:
-    """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them."""
-
-    def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
-        """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
-        full_mailbox = outbox.full_mailboxes.get(control.agent)
-        if control.allowance is None:
-            if full_mailbox is not None:
-                del outbox.full_mailboxes[control.agent]
-                _wake_all(full_mailbox.free())
-            return
-        if full_mailbox is None:
-            if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
-                return
-            full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
-            outbox.end_record_group()
-        if control.priority > full_mailbox.level:
-            for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
-                _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for
-        _wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
-
-    async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
-        """Wait until a message may go to that agent. Raises ``PeerLost``."""
-        full_mailbox = outbox.full_mailboxes.get(to_agent)
-        if full_mailbox is None or full_mailbox.may_send(priority):
-            return
-        waiter = WaitingSender(priority, to_agent)
-        _hold(full_mailbox, waiter)
-        await waiter.wait()
-
-    def forget(self, outbox: Outbox) -> None:
-        """Release all senders: the peer has forgotten that it holds them back, and says so again if it must."""
-        for agent in list(outbox.full_mailboxes):
-            _wake_all(outbox.full_mailboxes.pop(agent).free())
-
-    def fail(self, outbox: Outbox, error: NetworkError) -> None:
-        """Fail all waiting senders, because the session is over."""
-        full_mailboxes = list(outbox.full_mailboxes.values())
-        outbox.full_mailboxes.clear()
-        for full_mailbox in full_mailboxes:
-            for waiter in full_mailbox.free():
-                if not waiter.future.done():
-                    waiter.future.set_exception(type(error)(*error.args))
-
-
-def _hold(full_mailbox: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:
-    waiter.held_by = full_mailbox
-    full_mailbox.wait(waiter.priority, waiter)
-
-
-def _take_waiting(waiters: PriorityQueue[WaitingSender], mailbox: int, above: int) -> list[WaitingSender]:
-    taken = []
-    for waiter in waiters.clear():
-        if waiter.mailbox == mailbox and waiter.priority > above:
-            taken.append(waiter)
-        else:
-            waiters.put(waiter.priority, waiter)
-    return taken
-
-
-def _wake_all(waiters: Iterable[WaitingSender]) -> None:
-    for waiter in waiters:
-        if not waiter.future.done():
-            waiter.future.set_result(None)
-
-
-class AckWaiters:
-    """Tasks that wait for the acknowledgement of a record, by its number."""
-
-    __slots__ = ("_loop", "_thread", "_tie", "waiting")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._thread = LoopThread(loop)
-        self.waiting: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap
-        self._tie = count()  # futures themselves cannot be compared
-
-    async def wait(self, number: int) -> None:
-        """Wait until the record is acknowledged. Raises the error that ``fail`` is given."""
-        self._thread.check()
-        future: asyncio.Future[None] = self._loop.create_future()
-        heapq.heappush(self.waiting, (number, next(self._tie), future))
-        await future
-
-    def acknowledge(self, below: int) -> None:
-        """Wake the tasks that wait for records below this number, which have all arrived."""
-        heap = self.waiting
-        while heap and heap[0][0] < below:
-            _, _, future = heapq.heappop(heap)
-            if not future.done():
-                future.set_result(None)
-
-    def fail(self, error: NetworkError) -> None:
-        """Fail all tasks, because no more acknowledgements will come. Each gets its own exception and traceback."""
-        heap = self.waiting
-        self.waiting = []
-        for _, _, future in heap:
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
-
-
-class PriorityLock:
-    """A lock that waiting tasks get in the order of their priority."""
-
-    __slots__ = ("_waiters", "is_taken")
-
-    def __init__(self) -> None:
-        self.is_taken = False
-        self._waiters: PriorityQueue[WaitingSender] = PriorityQueue()
-
-    async def enter(self, priority: int, mailbox: int | None = None) -> None:
-        """Wait for the lock, and for ``mailbox`` if that is full meanwhile. ``leave`` must follow."""
-        while self.is_taken:
-            waiter = WaitingSender(priority, mailbox)
-            self._waiters.put(priority, waiter)
-            try:
-                await waiter.wait()
-            except asyncio.CancelledError:
-                if waiter.held_by is None and not waiter.future.cancelled():
-                    self.leave()  # this task was given the lock, and does not use it
-                raise
-            if waiter.held_by is None:
-                return  # the lock has stayed taken, by this task now
-        self.is_taken = True
-
-    def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        """As ``SendQueue.take_waiting``."""
-        return _take_waiting(self._waiters, mailbox, above)
-
-    def leave(self) -> None:
-        while self._waiters:
-            waiter = self._waiters.take()
-            if not waiter.is_over():
-                waiter.future.set_result(None)
-                return  # the lock stays taken
-        self.is_taken = False
-
-
 class StreamState:
     """The receiver's state for a request: how often its requester wants keepalives, and the credit for stream items.
 
@@ -984,22 +828,18 @@ class StreamState:
     """
 
     __slots__ = ("interval_s", "progress_at", "source", "waiter")
-    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
+    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # See ``Origin``.
 
     def __init__(self) -> None:
-        self.interval_s = inf  # between two keepalives
-        self.progress_at = inf  # when the next sign is due
+        self.interval_s = inf  # Keepalives are sent at this interval.
+        self.progress_at = inf  # The next keepalive is due at this time.
         self.source = StreamSource()
-        self.waiter: Future[None] | None = None  # what the producer waits for while there is no credit
+        self.waiter: Future[None] | None = None  # The producer awaits this while it has no credit.
 
     def granted(self, items: int, size: int) -> None:
         """The requester has granted this many items and bytes of the stream."""
         if self.source.granted(items, size) and self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
-
-
-MESSAGE_TYPES = tuple(MessageType) * 2  # as they are on the wire: the second ones are those of sealed messages
-PRIORITIES = tuple(MessagePriority)
 
 
 class Origin:
@@ -1019,13 +859,13 @@ class Origin:
         is_retained: bool = False,
         on_progress: Callable[[int], None] | None = None,
     ) -> None:
-        self.clock = clock  # of deadlines; messages without one have ``float``, which returns 0.0
+        self.clock = clock  # Deadlines use this clock. Without deadlines, ``float`` serves as a clock that stays at 0.
         self.node_id = node_id
-        self.id_prefix = id_prefix  # with the record's number behind it: the message id
-        self.outbox: Outbox | None = None  # for answers
+        self.id_prefix = id_prefix  # A message's id is this prefix and its record number.
+        self.outbox: Outbox | None = None  # Answers go to this outbox.
         self.group = group
-        self.is_retained = is_retained  # these messages were published before their receiver joined
-        self.on_progress = on_progress  # for durable messages: called with the number of one that makes progress
+        self.is_retained = is_retained  # Retained messages were published before their receiver joined.
+        self.on_progress = on_progress  # A durable message reports its progress by calling this with its number.
 
 
 class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
@@ -1040,14 +880,14 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     _origin: Origin | None = None
     _number: int = 0
-    # Of a request that was read by iteration, until it is answered.
+    # A request that was read by iteration keeps its outbox here until it is answered.
     _reply_to: Outbox | None = field(default=None, name="_answers_to")
-    _deadline: float | None = None  # of a request, by the clock of its origin
+    _deadline: float | None = None  # A request's deadline is measured by the clock of its origin.
     _is_cancelled: bool = False
     _key: str = ""
-    _group: str | None = None  # of a message to one member of a queue
+    _group: str | None = None  # Only a message to one member of a queue group names its group here.
     _is_stream: bool = False
-    _offset: int = 0  # of a stream: the items that its requester has already
+    _offset: int = 0  # The requester of a stream already has this many items.
     _stream_state: StreamState | None = field(default=None, name="_response_options")
     _trace: TraceHeaders | None = None
 
@@ -1118,7 +958,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
         payload = checked_progress(fraction, text)
         if self._origin.on_progress is not None:
             self._origin.on_progress(self._number)
-        outbox = self._origin.outbox  # None for durable and published messages
+        outbox = self._origin.outbox  # Durable and published messages have none.
         if outbox is not None and outbox.closed is None:
             outbox.thread.check()
             if outbox.budget <= 0:
@@ -1130,161 +970,6 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
             f"AgentMessage(from_agent={self.from_agent}, to_agent={self.to_agent}, payload={_abridged(self.payload)}, "
             f"message_type={self.message_type.name}, message_id={self.message_id!r}, sender_node={self.sender_node!r})"
         )
-
-
-def received_messages(
-    record_group: RecordGroup, first: int, timestamp: int, origin: Origin
-) -> Iterator[ReceivedMessage]:
-    """The messages of a record group, made one by one when they are needed.
-
-    ``map`` over columns keeps the loop in C: 110 ns a message, instead of 170 ns with a generator.
-    """
-    message_type = MESSAGE_TYPES[record_group.message_type]
-    priority = PRIORITIES[record_group.priority]
-    payloads = record_group.payloads
-    if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
-        return iter(
-            (
-                ReceivedMessage(
-                    record_group.from_agent,
-                    record_group.to_agent,
-                    payloads[0],
-                    message_type,
-                    timestamp,
-                    record_group.ttl_ms,
-                    priority,
-                    f"{origin.id_prefix}{first:x}",
-                    record_group.encoding,
-                    origin,
-                    first,
-                ),
-            )
-        )
-    return map(
-        ReceivedMessage,
-        repeat(record_group.from_agent),
-        repeat(record_group.to_agent),
-        payloads,
-        repeat(message_type),
-        record_group.timestamps or repeat(timestamp),
-        repeat(record_group.ttl_ms),
-        repeat(priority),
-        record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
-        repeat(record_group.encoding),
-        repeat(origin),
-        count(first),
-    )
-
-
-_LOW_DIGITS: Final = [f"{number:03x}" for number in range(4096)]
-
-
-def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
-    """The ids of successive messages: the prefix, and the number in hexadecimal digits.
-
-    Joining two texts takes a third of the time that formatting a number does.
-    """
-    high, low = divmod(first, 4096)
-    digits = _LOW_DIGITS[low : low + amount] if high else [f"{n:x}" for n in range(low, min(low + amount, 4096))]
-    ids = map(add, repeat(f"{prefix}{high:x}" if high else prefix), digits)
-    beyond = low + amount - 4096
-    return chain(ids, message_ids(prefix, first + amount - beyond, beyond)) if beyond > 0 else ids
-
-
-def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages of a record group of stream requests, each with the offset at which its stream begins."""
-    messages = received_messages(record_group, first, timestamp, origin)
-    for message, offset in zip(messages, record_group.correlations or (), strict=True):
-        message._is_stream = True
-        message._offset = offset
-        yield message
-
-
-def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """Build the messages that a queue group delivers to one of its members."""
-    from_agent = record_group.from_agent
-    to_agent = record_group.to_agent
-    priority = PRIORITIES[record_group.priority]
-    kind = MessageType.BROADCAST
-    ids = message_ids(origin.id_prefix, first, len(record_group.payloads))
-    head = b""
-    group = ""
-    key = ""
-    for number, payload, message_id in zip(count(first), record_group.payloads, ids):
-        if not (head and payload.startswith(head)):  # most have the group and the key of the one before
-            name, _, content = payload.partition(b"\0")
-            end = 1 + content[0] if content else 0
-            group = name.decode("utf-8", "replace")
-            key = content[1:end].decode("utf-8", "replace")
-            head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
-        content = payload[len(head) :] if head else b""
-        yield ReceivedMessage(
-            from_agent,
-            to_agent,
-            content,
-            kind,
-            timestamp,
-            0,
-            priority,
-            message_id,
-            record_group.encoding,
-            origin,
-            number,
-            _key=key,
-            _group=group,
-        )
-
-
-def messages_with_options(messages: Iterable[ReceivedMessage], options: BroadcastOptions) -> Iterator[ReceivedMessage]:
-    """The same messages, with the id, timestamp, type, priority and ttl that their sender chose."""
-    for message in messages:
-        message.message_id = options.message_id
-        message.timestamp = options.timestamp
-        message.ttl = options.ttl_ms
-        message.message_type = MESSAGE_TYPES[options.message_type]
-        message.priority = PRIORITIES[options.priority]
-        yield message
-
-
-def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages that a publisher has retained."""
-    for r in records:
-        yield ReceivedMessage(
-            r.from_agent,
-            None,
-            r.payload,
-            MessageType.BROADCAST,
-            r.timestamp,
-            0,
-            MessagePriority.NORMAL,
-            f"{origin.id_prefix}{r.number:x}",
-            r.encoding,
-            origin,
-            r.number,
-            _key=r.key,
-            _trace=classes_header(r.classes),
-        )
-
-
-def of_trace(messages: Iterable[ReceivedMessage], headers: TraceHeaders) -> Iterator[ReceivedMessage]:
-    """The same messages, as parts of a trace."""
-    for message in messages:
-        message._trace = headers
-        yield message
-
-
-def of_own_traces(messages: Iterable[ReceivedMessage], parents: list[str]) -> Iterator[ReceivedMessage]:
-    """The same messages, each in the trace of its ``traceparent``."""
-    for message, parent in zip(messages, parents, strict=True):
-        message._trace = {"traceparent": parent}
-        yield message
-
-
-def from_origin(messages: Iterable[ReceivedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
-    """The same messages, from another origin."""
-    for message in messages:
-        message._origin = origin
-        yield message
 
 
 def _abridged(payload: bytes) -> str:
