@@ -19,7 +19,7 @@ async def serve(name: str, number: int) -> None:
     async def handle(frames: list[bytes], token: int) -> bytes:
         return f"{frames[0].decode()} answered by {name} under {token}".encode()
 
-    pulse = Pulse(heartbeat_s=0.1, silence_s=0.5)
+    pulse = Pulse(heartbeat_s=0.5, silence_s=2.0)
     own, peer = SERVERS[number], SERVERS[1 - number]
     async with AsyncBinaryStarServer(CLIENTS[number], own, peer, is_primary=number == 0, pulse=pulse) as server:
         await server.serve(handle)
@@ -28,7 +28,7 @@ async def serve(name: str, number: int) -> None:
 async def main() -> None:
     """Send six requests, and stop the primary after the third."""
     ann, bob = (asyncio.create_task(serve(name, number)) for number, name in enumerate(("Ann", "Bob")))
-    async with AsyncBinaryStarClient(CLIENTS, timeout_s=0.3, tries=30) as client:
+    async with AsyncBinaryStarClient(CLIENTS, timeout_s=1.0, tries=30) as client:
         for number in range(6):
             if number == 3:
                 ann.cancel()

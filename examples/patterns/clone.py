@@ -10,7 +10,7 @@ import asyncio
 from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, Pulse
 
 SERVERS = ["tcp://127.0.0.1:5591", "tcp://127.0.0.1:5595"]
-PULSE = Pulse(heartbeat_s=0.1, silence_s=0.5)
+PULSE = Pulse(heartbeat_s=0.5, silence_s=2.0)
 
 
 async def serve(number: int) -> None:
@@ -26,7 +26,7 @@ async def main() -> None:
         await ann.set(b"/cod/price", b"7")
         await ann.set(b"/eel/price", b"9")
         print("Bob hears of", await bob.receive())
-        await asyncio.sleep(1.0)  # Give the second server time to copy the map.
+        await asyncio.sleep(4.0)  # Give the second server time to copy the map.
         first.cancel()
         await ann.set(b"/eel/price", b"10", lifetime_s=60.0)
         print("the second server has", await ann.items())
