@@ -68,9 +68,7 @@ def probe(
     script.write_text(SCRIPT, encoding="utf-8")
     script.chmod(0o700)
     with Program([*launcher, str(script), *arguments], home=home, more={"PYTHONHASHSEED": seed}) as program:
-        found = program.event("probe")
-        loads = [line for line in events(program, "line") if "created the mesh" not in line["text"]]
-        return found | {"loads": len(loads)}
+        return program.event("probe") | {"loads": len(events(program, "line"))}
 
 
 def test_a_job_in_a_loop_over_a_set_resumes_on_a_machine_that_has_just_joined(tmp_path: Path) -> None:
