@@ -180,7 +180,9 @@ class CloneClientMachine(PatternMachine[bool]):
             return [self._send(now, change) for change in self._changes.values()]
         update = decode_update(frames)
         if update is None:
-            self.refused += 1
+            # The other server of a pair subscribes to this client's changes too, which is no error.
+            if socket not in map(change_socket, range(self._servers)):
+                self.refused += 1
             return []
         if socket == snapshot_socket(self._server):
             return self._receive_snapshot(now, update)

@@ -37,9 +37,11 @@ from zmesh.patterns.clone.messages import (
     SNAPSHOTS,
     UPDATES,
     Update,
+    change_socket,
     decode_lifetime,
     decode_update,
     encode_update,
+    update_socket,
 )
 from zmesh.patterns.clone.server_machine import SNAPSHOT_PAGE, ClonePairMachine, CloneServerMachine
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
@@ -719,3 +721,12 @@ def test_the_simulation_notices_when_a_rule_is_missing(settings: dict[str, Any],
         return False
 
     assert any(fails(seed) for seed in range(SEEDS))
+
+
+def test_the_subscription_of_the_other_server_is_no_invalid_message() -> None:
+    client = CloneClientMachine(2, ME, random=Random(1))
+    client.start(0.0)
+    assert client.receive(0.0, change_socket(1), [b"\x01"]) == []
+    assert client.refused == 0
+    client.receive(0.0, update_socket(1), [b"\x01"])
+    assert client.refused == 1
