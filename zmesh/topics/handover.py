@@ -20,6 +20,7 @@ from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.outbox import Origin, ReceivedMessage
+from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.node_interface import NodeParts
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.local import join_when_allowed
@@ -76,6 +77,9 @@ class WaitingEvent(Struct, array_like=True):
 
     @classmethod
     def of(cls, message: ReceivedMessage) -> WaitingEvent:
+        headers = message.trace_headers
+        if message.classes:
+            headers[CLASSES_HEADER] = message.classes
         return cls(
             topic=message.group or "",
             key=message.key,
@@ -86,7 +90,7 @@ class WaitingEvent(Struct, array_like=True):
             node_id=message.sender_node or "",
             from_agent=message.from_agent,
             timestamp=message.timestamp,
-            trace=message.trace_headers,
+            trace=headers,
         )
 
     def message(self) -> ReceivedMessage:

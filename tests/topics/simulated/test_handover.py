@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 import pytest
 
@@ -32,6 +33,9 @@ class Worker:
             await asyncio.sleep(0.2)
             handled.append((network.node_id, number))
 
+        return await self.serve(network, check, name, has_predecessor=has_predecessor, beside=beside)
+
+    async def serve(self, network, check, name="check", *, has_predecessor, beside=()):
         self.network = network
         self.subscriptions = {name: subscriber_options_of(check).subscription}
         self._handovers = {name: Handover(self.subscriptions[name])}
@@ -84,6 +88,37 @@ async def test_two_switches_keep_the_order_of_a_backlog(mesh, options, is_durabl
     await asyncio.sleep(backlog / 5 + 3)
     assert numbers(handled) == list(range(backlog + 40))
     assert handled[-1][0] == "last"
+
+
+@dataclass
+class Animal:
+    name: str
+
+
+@dataclass
+class Dog(Animal):
+    tricks: int
+
+
+@simulated
+async def test_events_that_are_handed_over_keep_their_class(mesh):
+    handled = []
+
+    @zmesh.subscriber("pets")
+    async def greet(animal: Animal) -> None:
+        await asyncio.sleep(0.2)
+        handled.append(animal)
+
+    owner, first = await mesh.pair()
+    old = await Worker().serve(first, greet, has_predecessor=False)
+    await asyncio.sleep(1)
+    dogs = [Dog("Rex", tricks) for tricks in range(50)]
+    for dog in dogs:
+        await owner.topic("pets", Dog).publish(dog)
+    new = await Worker().serve(await mesh.node("new"), greet, has_predecessor=True)
+    await hand_over(old, new, SETTLING_S, GRACE_S)
+    await asyncio.sleep(15)
+    assert handled == dogs
 
 
 @simulated
