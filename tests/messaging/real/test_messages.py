@@ -25,6 +25,11 @@ def pattern(size: int) -> bytes:
     return (block * (size // len(block) + 1))[:size]
 
 
+def elapsed_ms(since_ms: int) -> int:
+    """The most that a link can have deducted from a ttl, for example while it waited for its connection."""
+    return time.time_ns() // 1_000_000 - since_ms + 1
+
+
 @in_loop
 async def test_a_message_arrives_as_it_was_sent(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
@@ -41,7 +46,7 @@ async def test_a_message_arrives_as_it_was_sent(home: Path, loop: str) -> None:
         assert (message.from_agent, message.to_agent, message.payload) == (7, 9, b"payload")
         assert message.priority is zmesh.MessagePriority.CRITICAL
         assert message.message_type is zmesh.MessageType.STATE_SYNC
-        assert message.ttl == 60_000
+        assert 60_000 - elapsed_ms(before_ms) <= message.ttl <= 60_000
         assert message.message_id == receipt.message_id
         assert message.sender_node == "a"
         assert message.group is None
@@ -192,11 +197,13 @@ async def test_a_message_made_by_the_user_keeps_its_id_time_and_fields(home: Pat
                 priority=zmesh.MessagePriority.LOW,
                 message_id="order-17",
             )
+            before_ms = time.time_ns() // 1_000_000
             receipt = await a.send_message(made)
             (message,) = await read(receiver, 1)
             assert receipt.message_id == message.message_id == "order-17"
             assert (message.from_agent, message.to_agent, message.payload, message.timestamp) == (7, to, b"p", 123)
-            assert (message.message_type, message.ttl, message.priority) == (made.message_type, 9999, made.priority)
+            assert (message.message_type, message.priority) == (made.message_type, made.priority)
+            assert 9999 - elapsed_ms(before_ms) <= message.ttl <= 9999
             await receipt.delivered(PATIENCE_S)
 
 
