@@ -1,7 +1,8 @@
 """``zmesh`` when no running node executes the command: it parses the command line, and runs the command itself.
 
-``main.py`` has tried the command socket before. A command first tries this machine's files (``Command.on_disk``). If
-those are not enough, the program joins the mesh as a client, runs the command, and leaves.
+``main.py`` calls this module if it could not pass the command to a running node. A command first tries this machine's
+files (``Command.on_disk``). If those are not enough, the program joins the mesh as a client, runs the command, and
+leaves.
 
 The commands are in ``commands/`` and ``admin/``. docs/reference/command-line.md describes their usage.
 """
@@ -114,6 +115,7 @@ def _outdated(node_error: str) -> UsageError:
 
 
 def _run(command: Command, settings: ClientSettings, console: Console, arguments: dict[str, Any]) -> int:
+    """Run a command from this machine's files if possible, or else as a client. Returns the exit code."""
     reports = command.on_disk(settings, **arguments) if command.on_disk is not None else None
     run = command.run or command.in_node
     if reports is not None or run is None:
@@ -137,7 +139,7 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
         if command.alone is None:
             raise
         return _show_all(command, console, command.alone(settings, **arguments))
-    # An endless command is ended by an interruption. Any other command is incomplete then.
+    # An interruption is the normal end of an endless command, such as ``listen``. It leaves any other one unfinished.
     return ExitCode.OK if is_done or command.is_endless else ExitCode.INTERRUPTED
 
 
@@ -208,6 +210,7 @@ async def _run_as_client(
 ) -> bool:
     """Join as a client, run one command, and leave.
 
+    ``only_watches`` is true for an endless command whose slow output must not hold up other nodes.
     Returns whether the command finished before the program was stopped.
     """
 

@@ -49,7 +49,8 @@ class _DebuggerInput(io.TextIOWrapper):
 @contextlib.contextmanager
 def debugging_at_prompt(requests: socket.socket | None) -> Iterator[None]:
     """Let debuggers in this process request their lines on this socket. None means that there is no prompt."""
-    if not HAS_UNIX_SOCKETS:  # A request passes a descriptor, which only they can carry.
+    # A request for a line passes a file descriptor, which only Unix sockets can carry.
+    if not HAS_UNIX_SOCKETS:
         yield
         return
     with _DebuggerInput(requests) as replacement, replacing_stream("stdin", replacement):

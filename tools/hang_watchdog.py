@@ -97,6 +97,7 @@ class HangWatchdog:
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
     def _tick(self, now: float) -> float:
+        """Restart the kernel timer, and return the time of the next tick. This method runs on the event loop."""
         self._begin_interval()
         self._cpu_time_s = time.thread_time()
         signal.setitimer(signal.ITIMER_VIRTUAL, min(self._limit_s, MAX_TIMER_S), 1.0)
@@ -146,11 +147,14 @@ class HangWatchdog:
         return now + MAX_GIL_S if now < deadline else 0.0
 
     def _enforce(self, blocked_s: float) -> None:
+        """Send the signal unless the code has extra time. Repeat it after each further ``_limit_s`` of blocking."""
         if blocked_s >= self._signal_after_s and not self._spared_until:
             self._signal_after_s = blocked_s + self._limit_s
             signal.pthread_kill(self._loop_thread, HANG_SIGNAL)
 
     def _is_due(self) -> bool:
+        """Whether the signal that has just arrived should interrupt the running code."""
+        # Either ``_enforce`` has sent the signal, or the loop's own thread has used up the limit in CPU time.
         is_late = self._signal_after_s > self._limit_s or time.thread_time() - self._cpu_time_s >= self._limit_s
         return is_late and time.monotonic() >= self._spared_until
 

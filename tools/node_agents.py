@@ -114,6 +114,7 @@ def load_application(specs: Sequence[str]) -> Application:
         for definition in load_definitions(spec):
             if definition.is_actor and any(other.handler is definition.handler for other in definitions):
                 continue
+            # An object's ``start`` and ``stop`` hooks must run only once, even if several specs name the object.
             is_repeated = (definition.start, definition.stop) in hooks
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
@@ -158,6 +159,7 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
 
 
 def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
+    """The agents for the OBJECT of ``MODULE:OBJECT``: one for each decorated function, and one for a handler."""
     health = _health(target, spec)
     if _is_marked(target):
         definition = AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)
@@ -190,7 +192,10 @@ def _with_hooks_of(owner: object | None, definition: AgentDefinition) -> AgentDe
 
 
 def _hook(owner: object | None, name: str) -> Any:
-    """An object's ``start`` or ``stop``, unless it has another purpose, as a served function or a thread's has."""
+    """Return the object's ``start`` or ``stop`` method, or None if it has no such hook.
+
+    A method of that name is not a hook if it is served as a function, or belongs to a thread or process class.
+    """
     method = getattr(owner, name, None)
     if not callable(method) or _is_marked(method):
         return None
@@ -199,7 +204,11 @@ def _hook(owner: object | None, name: str) -> Any:
 
 
 def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]:
-    """The decorated functions that a module defines or lists in ``__all__``. It imports others only to call them."""
+    """The agents for the decorated functions that a module defines or lists in ``__all__``.
+
+    The decorated methods of instances of the module's own classes are included. Other imported functions are not
+    served, because a module may import them only to call them.
+    """
     found: dict[Any, str] = {}
     for name, value in list(vars(module).items()):
         is_served = _is_marked(value) or _is_actor(value)
@@ -283,6 +292,7 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
 
 
 def _is_marked(value: object) -> bool:
+    """Whether the value is decorated with ``@zmesh.function`` or ``@zmesh.subscriber``."""
     # The import is deferred, so that 'zmesh-node --help' does not load the library.
     from zmesh.topics.decorator import subscriber_options_of
 
@@ -300,7 +310,7 @@ def _marked_methods(target: object) -> list[tuple[str, Any]]:
 
 
 def _is_own(value: Any, module: ModuleType) -> bool:
-    """Whether it comes from the module or from one below it."""
+    """Whether the value is defined in the module or in one of its submodules."""
     while isinstance(value, partial):
         value = value.func
     return f"{getattr(value, '__module__', '')}.".startswith(f"{module.__name__}.")

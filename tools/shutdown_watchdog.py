@@ -22,14 +22,17 @@ from zmesh.base.system import restore_terminals
 from zmesh.tools.framework.console import ExitCode
 from zmesh.tools.framework.terminal import StopRequest
 
-STOP_MARGIN_S: Final = 20.0  # after the grace period: for shutdown code, and to leave the mesh
-SHOWN_FRAMES: Final = 5  # the innermost ones of the event loop's thread
+# After the grace period, the process has this long to run its shutdown code and to leave the mesh.
+STOP_MARGIN_S: Final = 20.0
+# The error message shows this many of the innermost frames of the event loop's thread.
+SHOWN_FRAMES: Final = 5
 
 
 @contextlib.contextmanager
 def limiting_shutdown(stop: StopRequest, grace_s: float, label: str) -> Iterator[None]:
     """Exit with code 1 if this context is still open ``STOP_MARGIN_S`` after the grace period of a stop."""
-    # Signal handlers write to it, and only this kind of queue is reentrant. None ends the watch.
+    # Signal handlers put deadlines into this queue, so it must be a ``SimpleQueue``, the only reentrant kind. None ends
+    # the watchdog's thread.
     deadlines: queue.SimpleQueue[float | None] = queue.SimpleQueue()
 
     def set_deadline(is_hurried: bool) -> None:

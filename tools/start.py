@@ -21,9 +21,11 @@ def zmesh() -> int:
         from zmesh.tools.main import main
     try:
         return main()
-    except KeyboardInterrupt:  # a second one, while the first was handled
+    except KeyboardInterrupt:
+        # A second Ctrl-C has arrived while ``main`` was handling the first.
         return ExitCode.INTERRUPTED
-    finally:  # a further one would print a traceback while Python exits
+    finally:
+        # Without this handler, a further Ctrl-C would print a traceback while Python exits.
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, lambda *_: os._exit(ExitCode.INTERRUPTED))
 
@@ -45,15 +47,18 @@ def zmesh_node() -> int:
 
 
 def _run_as_init() -> int:
-    """Run this command line in a child, forward signals to it, and reap orphans. Returns the child's exit code.
+    """Act as the init process of a container. Returns the node's exit code.
 
-    A node that reaped orphans itself would also take the exit codes of the user's subprocesses.
+    Process 1 must reap orphans. A node that did so itself would also take the exit codes of the user's subprocesses. So
+    this process runs the same command line in a child, forwards signals to it, and does the reaping.
     """
     awaited = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # the kernel drops unhandled signals to process 1
+    # Block the signals and wait for them explicitly, because the kernel drops unhandled signals to process 1.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     from zmesh.base.system import wait_for_signal
 
-    # In its own process group, the node does not get a group's signal twice. But a prompt needs the terminal's group.
+    # The node gets its own process group, so that a signal to our group does not reach it both directly and through us.
+    # On a terminal, however, the node must stay in our group, so that its prompt can read.
     shares_group = os.isatty(0)
     group: dict[str, Any] = {} if shares_group else {"setpgroup": 0}
     node = os.posix_spawn(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ, setsigmask=mask, **group)
@@ -69,7 +74,10 @@ def _run_as_init() -> int:
 
 
 def _printed_version() -> bool:
-    """Answer ``--version`` without loading the program. If writing fails, the program tries it, and explains."""
+    """Answer ``--version`` without loading the program. Returns whether the version was printed.
+
+    If writing fails, the full program is loaded, tries again, and reports the error.
+    """
     try:
         return sys.argv[1:] == ["--version"] and os.write(1, f"zmesh-agents {__version__}\n".encode()) > 0
     except OSError:

@@ -185,6 +185,7 @@ class StoreProcess:
             self._pid = 0
 
     async def _follow(self, reader: asyncio.StreamReader) -> int:
+        """Report the child's incidents. ``LAUNCHER`` also writes two numbers: the process id, then the exit code."""
         with contextlib.suppress(ConnectionError):  # The store node has exited without reading its input.
             async for line in reader:
                 message: Incident | int = msgspec.json.decode(line, type=Incident | int)

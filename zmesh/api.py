@@ -153,6 +153,7 @@ else:
         return find(name, _LATE_MODULES)
 
 
+# ``__getattr__`` imports these modules one after the other, until it finds the requested name.
 _LATE_MODULES = (
     "zmesh.state.protocol.kv_store",
     "zmesh.state.api.shared_state",

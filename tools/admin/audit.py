@@ -53,6 +53,7 @@ NOT_AUDITED: Final = {
 }
 # These arguments are payloads, secrets, or parts of a join string. All others are recorded, including future ones.
 NOT_LOGGED: Final = ("assignments", "words", "code", "public_key", "address")
+# Only the values of these options are recorded: ``--node desk`` appears in the log as ``desk``.
 LOGGED_WITHOUT_FLAG: Final = ("node", "to", "name", "machine", "job_id")
 
 
@@ -62,9 +63,8 @@ def audited(name: str, settings: ClientSettings, arguments: Mapping[str, object]
 
     Without the key of an encrypted log, the command does not begin.
     """
-    if name not in (*NOT_AUDITED, "encrypt", "restore") and not arguments.get(
-        "is_list"
-    ):  # those two check it themselves
+    # The commands ``encrypt`` and ``restore`` check the key themselves.
+    if name not in (*NOT_AUDITED, "encrypt", "restore") and not arguments.get("is_list"):
         _keystore(settings).check_key()
     try:
         yield
@@ -88,9 +88,10 @@ async def audited_async(name: str, settings: ClientSettings, arguments: Mapping[
 def record_command(
     name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None = None
 ) -> None:
-    """Record an administrative command. Blocks.
+    """Record an administrative command in the audit log. This function blocks on file I/O.
 
-    If the log cannot be written, raises an error that says first what has become of the command.
+    ``error`` is the command's error, if it had one. If the log cannot be written and the command has taken effect, even
+    in part, ``Incomplete`` is raised. If the command has failed anyway, only a warning is logged.
     """
     try:
         _append(name, settings, arguments, error)
@@ -131,6 +132,7 @@ def _logged_words(name: str, arguments: Mapping[str, object]) -> Iterator[str]:
         for value in given if isinstance(given, list | tuple) else [given]:
             if is_option and argument.parameter not in LOGGED_WITHOUT_FLAG:
                 yield argument.name
+            # ``--withdraw`` takes either an invitation's id or its join string. The join string is a secret.
             is_join_string = argument.parameter == "withdraw" and not re.fullmatch("[0-9a-f]{12}", str(value))
             if not (value is None or is_join_string or (is_option and value is True)):
                 yield str(value)
@@ -162,7 +164,11 @@ class AuditLogDamaged(NetworkError):
 
 
 def verify_on_disk(settings: ClientSettings, offline: bool) -> Iterator[Report] | None:
-    """Check the log alone, if that shows a fault or there is no other node to ask. None if the mesh must be joined."""
+    """Verify the log from this machine's files, or return None if the command must join the mesh.
+
+    Other nodes countersign the log, so they can tell whether entries were removed from its end. They are not asked if
+    the files already show damage, with ``--offline``, or if this machine is alone in its mesh and runs no node.
+    """
     keystore = _keystore(settings)
     verdict = keystore.check_audit()
     if verdict.problem is None and not offline and (keystore.running() or not keystore.is_alone()):
@@ -190,6 +196,7 @@ async def verify(context: CommandContext, offline: bool) -> Reports:
 
 
 def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
+    """Report the result of a verification. ``unheard`` lists the machines that did not answer."""
     problem = verdict.problem
     signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
     signed = f"{signers} countersigned the log up to entry {verdict.signed}" if signers else ""
@@ -267,7 +274,8 @@ SINCE: Final = Argument("--since", "start time: 2h, 3d, yesterday, 2026-05-31", 
 UNTIL: Final = Argument("--until", "end time", "TIME", parse_moment)
 REFUSED: Final = Argument("--refused", "only refused or failed actions", options=SWITCH)
 POLL_S: Final = 0.25
-RECENT_LINES: Final = 100  # nodes of one machine record the same event at about the same time
+# Duplicates are searched for in this many lines. The nodes of a machine record an event at about the same time.
+RECENT_LINES: Final = 100
 
 
 def parse_query(
@@ -306,7 +314,8 @@ async def search(
     context: CommandContext, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
 ) -> Reports:
     query = parse_query(words, since, until, refused)
-    if not every:  # only at the prompt, because in a shell ``search_on_disk`` has answered
+    # This case occurs only at a node's prompt. In a shell, ``search_on_disk`` has already answered.
+    if not every:
         files = keystore_of(context.config).audit()
         for report in deduplicated(
             map(entry_report, await asyncio.to_thread(lambda: list(query.find(files.entries()))))
@@ -383,7 +392,7 @@ def entry_report(entry: AuditEntry, machine: str = "") -> Report:
     return Report("entry", [f"{line}{'  -- ' if more else ''}{more}{times}"], fields)
 
 
-# severities and the facility of RFC 5424
+# RFC 5424 defines these numbers: two severities, and the facility for audit logs.
 _WARNING = 4
 _NOTICE = 5
 _AUDIT = 13

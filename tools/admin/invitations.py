@@ -1,4 +1,11 @@
-"""``zmesh invite``, which makes, lists and withdraws invitations."""
+"""``zmesh invite``, which creates, lists and withdraws invitations.
+
+An invitation lets new machines join the mesh. The user receives it as a *join string*, a secret for ``zmesh-node
+--join``.
+
+The command has three entry points. In a shell, ``invite_on_disk`` runs first, and returns None if it needs the mesh.
+``invite`` then runs on a node; it also serves the node's prompt. ``invite_alone`` is the fallback if no node answers.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +48,8 @@ if TYPE_CHECKING:
     from zmesh.security import InventoryListing, InvitationStatus, Outcome
 
 
-MAX_ADDRESSES = 16  # in one invitation
+# One invitation contains at most this many addresses.
+MAX_ADDRESSES = 16
 
 
 class InvitationOptions(msgspec.Struct, frozen=True):
@@ -85,6 +93,7 @@ def _outer_addresses(config: NetworkConfig) -> list[str]:
 
 
 def invite_alone(settings: ClientSettings, is_list: bool, withdraw: str | None, **options: Any) -> Iterable[Report]:
+    """Withdraw or list invitations without a node, using only this machine's files."""
     if withdraw is not None:
         return decide_alone(settings, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
     return _listed(keystore_of(settings.network_config()).inventory().alone(now_ms(), NO_NODE))
@@ -150,6 +159,7 @@ async def invite(
 
 
 def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
+    """Create an invitation. ``own`` lists this machine's addresses, which are used unless --address is given."""
     keystore = keystore_of(config)
     authority = keystore.authority()
     addresses = options.address or own

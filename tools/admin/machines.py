@@ -1,7 +1,8 @@
 """The commands that create a mesh, list its machines, change their roles, and revoke, reinstate or forget them.
 
-A decision normally goes through a running node, which sends it to the others. Without one, ``decide_alone`` stores it
-on this machine, and the next node that starts here sends it.
+Each change to a machine, such as a revocation, is a *decision* that the certificate authority signs, and that all nodes
+must learn of. Normally, a running node makes the decision and sends it to the others. If no node can be reached,
+``decide_alone`` stores the decision on this machine, and the next node that starts here sends it.
 """
 
 from __future__ import annotations
@@ -89,6 +90,7 @@ def decide_alone(settings: ClientSettings, decide: Decide, report_outcome: Repor
     """Decide with the data on this machine. The next node that runs here notifies the others."""
     keystore = keystore_of(settings.network_config())
     outcome = decide(keystore.administration())
+    # ``reach`` tells the user which nodes have not learned of the decision yet.
     reach = keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)
     if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT) for node in keystore.running()]:
         reach = zmesh.security.Reach((), (*silent, *reach.unreached))
@@ -113,7 +115,7 @@ def machines_alone(settings: ClientSettings) -> Iterator[Report]:
     listed_as="machines",
 )
 async def machines(context: CommandContext) -> Reports:
-    """List the machines. The JSON adds ``lacks`` to the fields of ``Machine``: why it may lack decisions."""
+    """List the machines. The JSON has the fields of ``Machine``, and ``lacks``, a note from ``_LACKS``."""
     await context.wait_for_sync()
     network = context.network
     timeout_s = context.timeout_s
@@ -122,6 +124,7 @@ async def machines(context: CommandContext) -> Reports:
         yield report
 
 
+# These notes explain why a machine may lack the latest decisions. The keys are values of ``Unreached.cause``.
 _LACKS = {
     "silent": "has not confirmed the latest changes",
     "not_stored": "cannot store revocations or policies",

@@ -1,4 +1,9 @@
-"""``zmesh policy``, which checks, explains, compares, applies and undoes the policy of a mesh."""
+"""``zmesh policy``, which checks, explains, compares, applies and undoes the access policy of a mesh.
+
+The policy is a TOML file that says who may do what. The policy that the nodes enforce is *in force*. A policy can also
+be *observed*, which is a dry run: the nodes only count what it would refuse. A mesh can have one of each at a time. An
+empty text stands for no policy, which allows everything.
+"""
 
 from __future__ import annotations
 
@@ -168,6 +173,7 @@ def _refusals(status: PolicyStatus) -> list[Report]:
 
 
 def _was_allowed(refusal: Refusal, status: PolicyStatus) -> bool:
+    """Whether the action went ahead, because only the observed policy would have refused it."""
     return status.is_observed or refusal.observed == "refuses"
 
 
@@ -190,13 +196,18 @@ async def remove(context: CommandContext) -> Reports:
 async def put_in_force(
     context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False
 ) -> Iterator[Report]:
-    """Apply a policy to all nodes. Its reports end with ``Incomplete`` if some do not have it in time."""
+    """Send the policy ``text`` to all nodes, to be enforced or, with ``observe``, only observed.
+
+    ``name`` identifies the policy in error messages. ``what`` begins the output, as "in force" does in "in force on
+    desk, laptop". The returned iterator ends by raising ``Incomplete`` if some nodes did not get the policy in time.
+    """
     await context.wait_for_sync()
     before = await context.network.policy_status()
     try:
         status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
     except zmesh.security.PolicyError as error:
         raise zmesh.security.PolicyError(name, error.problems) from None
+    # If the policy has changed, but not to our text, then a concurrent change by another machine has won.
     current = status.observed_text if observe else _in_force(status)
     if status.number != before.number and (
         bool(current) != bool(text) or not text.decode("utf-8-sig").startswith(current)
@@ -220,6 +231,7 @@ async def put_in_force(
 
 
 def _in_force(status: PolicyStatus) -> str:
+    """The text of the enforced policy, or "" if there is none."""
     return "" if status.is_observed else status.text
 
 
@@ -282,7 +294,10 @@ def version_of(text: bytes) -> str:
 
 
 def signed_again(outcome: Outcome, machine: str) -> list[str]:
-    """A line about the policy that the root CA has signed again to void those of ``machine``, if there is one."""
+    """The line of output, if any, that says that the root CA has signed a policy again.
+
+    The new signature makes that policy replace any later one that ``machine`` has signed.
+    """
     if (order := outcome.policy) is None:
         return []
     line = (

@@ -1,4 +1,9 @@
-"""``zmesh token`` and related commands, which manage access to this machine's gateways."""
+"""``zmesh token`` and related commands, which manage access to this machine's gateways.
+
+A token is either a bearer secret for the HTTP gateway, or a CURVE key for the ZeroMQ gateway (``Token.is_key``). Tokens
+are stored in this machine's files, so in a shell the ``*_on_disk`` functions do all the work. The async functions serve
+the same commands at a node's prompt.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +124,10 @@ def _public_key(given: str | Path | None) -> str | None:
 
 
 def _server_key(tokens: Tokens, key_format: str | None, *, is_key: bool) -> str:
-    """Call this before the token is stored, because its secret would be lost if this failed afterwards."""
+    """Return the gateway's public CURVE key, or "" for a bearer token.
+
+    Call this function before storing the token. If it failed afterwards, the token's secret would never be shown.
+    """
     if key_format is not None and not is_key:
         raise UsageError("--format applies only to CURVE keys, and this is a bearer token")
     return tokens.server_keys()[0].decode() if is_key else ""
@@ -185,7 +193,7 @@ def _show(
     on_disk=make_on_disk,
 )
 async def make_token(context: CommandContext, name: str | None = None) -> Reports:
-    """Used at the prompt. The token has the same rights as this machine."""
+    """Create a token at a node's prompt. The token has the same rights as this machine."""
     for report in await asyncio.to_thread(_make, context.config, name):
         yield report
 
@@ -225,6 +233,7 @@ def list_on_disk(settings: ClientSettings, every: bool = False) -> list[Report]:
 
 
 def _list(config: NetworkConfig, *, every: bool = False) -> list[Report]:
+    """List each token with its latest secret, even if expired, and with earlier secrets that are still valid."""
     known = _tokens(config).known().values()
     latest = {token.name: token for token in known}
     now = now_ms()

@@ -71,8 +71,10 @@ def _flags(settings: Sequence[Setting]) -> list[Completion]:
 
 
 def _script(shell: str) -> str:
+    """Fill the shell's template with the commands, their options, and the possible values of the options."""
     known = dict(_words())
     choices = {word.text: " ".join(word.choices) for words in known.values() for word in words if word.choices}
+    # ``valued`` maps each command to those of its options that take a value.
     valued = {line: _joined(word for word in words if word.takes_value) for line, words in known.items()}
     if shell == "fish":
         cases = "".join(f"    case '{line}'; echo ' {options} '\n" for line, options in valued.items())

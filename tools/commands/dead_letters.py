@@ -1,9 +1,14 @@
 """``zmesh dead-letters``: lists, replays and purges the durable messages that handlers could not process.
 
-Dead letters are in the journal of the receiving node, and a running node locks that file. So each command has three
-variants. ``*_on_disk`` opens the journal of a stopped node, or asks the file service of the program that has it open.
-``*_in_node`` runs inside ``zmesh-node``, for a shell. ``dead_letters``, ``replay`` and ``purge`` are typed at its
-prompt. With ``--everywhere``, ``_act_everywhere`` replaces these, in a running node or in a client.
+Dead letters are stored in the journal of the receiving node, and a running node locks that file. Each command therefore
+has three variants:
+
+- ``*_on_disk`` opens the journal of a stopped node. If a program has the journal open, it asks that program instead,
+  through ``FileClient``.
+- ``*_in_node`` runs inside ``zmesh-node``, for a command that was typed in a shell.
+- ``dead_letters``, ``replay`` and ``purge`` serve the prompt of ``zmesh-node``.
+
+With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh instead. It runs in a node or in a client.
 """
 
 from __future__ import annotations
@@ -50,7 +55,8 @@ if TYPE_CHECKING:
 # An error message lists at most this many ids of dead letters.
 MAX_NAMED: Final = 20
 EXIT_POLL_S: Final = 0.05
-USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")  # They are empty until the first message.
+# These tables of a journal are empty until the node stores its first message.
+USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
 HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
 NONE_HERE: Final = Report("", [HINT], is_for_logs=True)
 NO_LETTERS: Final = [Report("", ["no dead letters"]), NONE_HERE]
@@ -118,8 +124,8 @@ async def purge(context: CommandContext, letter: int | None) -> Reports:
 async def list_in_node(context: CommandContext, node: str | None, waiting: bool = False) -> Reports:
     """List the dead letters of this running node.
 
-    Here and in the next functions, ``node`` is this node, since ``NodeIsRunning`` has passed the command on to it. That
-    never happens with ``waiting``, which needs a stopped node.
+    The ``*_in_node`` functions ignore ``node``: they are called after the on-disk variant has raised ``NodeIsRunning``
+    for this very node. They also ignore ``waiting``, because that option needs a stopped node, and never gets here.
     """
     for report in _letter_reports(await context.network.dead_letters()):
         yield report
@@ -193,6 +199,7 @@ async def _act_everywhere(
     every: bool = False,
     **local: Any,
 ) -> Reports:
+    """List, replay or purge over the mesh. ``local`` collects the options that work only on a node's machine."""
     # The import is deferred, because it is slow.
     from zmesh.node.network import node_of
 
@@ -359,7 +366,10 @@ def _with_letters(
     on_stopped: Callable[[StoredDeadLetters | None], list[Report]],
     on_running: Callable[[FileClient], list[Report]],
 ) -> list[Report]:
-    """Act on a node's file, or ask the program that has it open. Raises ``NodeIsRunning`` if that cannot be asked."""
+    """Call ``on_stopped`` with a stopped node's journal, or ``on_running`` with a connection to a running node.
+
+    Raises ``NodeIsRunning`` if the node is running, but cannot be reached.
+    """
     # The import is deferred, because it is slow.
     from zmesh.node.files.file_service import FileClient, NoFileService
 
@@ -385,7 +395,10 @@ def _with_letters(
 
 
 def _node_with_letters(settings: ClientSettings) -> str | None:
-    """The only node that may have dead letters. A running node may have its journal just for the list of groups."""
+    """The name of this machine's only node that may have dead letters, or None if there is not exactly one.
+
+    A running node may have a journal only to store the list of durable groups, so it is asked for its dead letters.
+    """
     keystore = keystore_of(settings.network_config())
     names = list(_used_journals(keystore))
     for name in sorted({process.node_id for process in keystore.running()}.intersection(names)):
@@ -398,7 +411,7 @@ def _node_with_letters(settings: ClientSettings) -> str | None:
 def _with_stopped(
     settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
-    """Like ``_with_stored``, for work that a running node does not take over."""
+    """Like ``_with_stored``, for ``--waiting``, which works only while the node is stopped."""
     try:
         return _with_stored(settings, node, act)
     except NodeIsRunning as error:
@@ -409,7 +422,10 @@ def _with_stopped(
 
 
 def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> bool:
-    """Stop a process that only delivers a former worker's messages. Its node starts it again after a few seconds."""
+    """Stop the node ``name`` if it runs only to deliver the messages that a former worker has left behind.
+
+    Returns whether the node is now stopped. ``zmesh-node`` restarts such a process after a few seconds.
+    """
     pid = 0
     with suppress(KeyError, OSError, ValueError):
         pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
@@ -451,6 +467,7 @@ def _used_journals(keystore: Keystore) -> dict[str, Path]:
 
 
 def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
+    """The journal of the named node, or of the only node with stored messages. Raises ``NodeIsRunning`` if it runs."""
     running = {node.node_id: node.pid for node in keystore.running()}
     journals = keystore.journals()
     if name is None:

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from zmesh import FunctionInfo
     from zmesh.gateway.services.jobs import SpawnOptions
 
+# A description lists at most this many nodes, and this many values of an enumeration.
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
 # This limit is twice what a job stores, because the whitespace of a JSON file is not stored.
@@ -179,6 +180,7 @@ async def _call(
     files: Mapping[str, bytes],
     idle_timeout: float | None,
 ) -> Reports:
+    """Call a function, and yield its result or its streamed items. ``typed`` is FUNCTION or FUNCTION@NODE."""
     if not context.has_agent(Capability(typed)) and "@" in typed:
         await context.wait_for_sync()
     to = msgspec.structs.replace(context.capability_of(typed), choice=Choice.LEAST_OUTSTANDING)
@@ -367,6 +369,7 @@ def type_name(schema: object, outer: tuple[int, ...] = ()) -> str:
 
 
 def _member_name(schema: Schema, outer: tuple[int, ...]) -> str:
+    """Write one alternative of a union as a Python annotation."""
     choices = [schema["const"]] if "const" in schema else schema.get("enum")
     if choices:
         shown = [repr(choice) for choice in choices[:SHOWN_CHOICES]]
@@ -427,6 +430,7 @@ def members_of(schema: Schema, level: int) -> Iterator[str]:
 
 
 def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
+    """Describe fields recursively. ``level`` is the indentation, and ``seen`` has the ids of described schemas."""
     if not isinstance(schema, dict) or level > SHOWN_LEVELS:
         return
     for member in alternatives(schema):

@@ -47,11 +47,14 @@ PAGE_SIZE: Final = 1000
 SHORT_S: Final = 100.0
 # In a list, a question or an error is cut to this length.
 MAX_REMARK_CHARS: Final = 60
+# ``jobs show`` prints this many records from the end of a job's log.
 LOG_RECORDS: Final = 20
 # The error about an ambiguous id names at most this many jobs.
 MAX_CANDIDATES: Final = 10
+# An abbreviated id needs this many characters, except in ``jobs show``.
 MIN_PREFIX_CHARS: Final = 4
 _RANDOM_ID: Final = re.compile("[0-9a-f-]{32,}")
+# An answer is parsed like the argument of a function whose only parameter has this name.
 ANSWER: Final = "answer"
 # How often the search for a job is retried while the Raft store is unavailable.
 RETRY_INTERVAL_S: Final = 0.5
@@ -474,7 +477,10 @@ def _parse_word(word: str) -> Assignment:
 
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
-    """Parse an answer, as if the words were for a parameter of this type. Only the fields of an object have names."""
+    """Parse the words of an answer into a value of the type that ``schema`` describes.
+
+    NAME=VALUE sets a field only if the type is an object. For a string, several words are joined with spaces.
+    """
     schema = linked(schema)
     kinds = {member.get("type") for member in alternatives(schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:

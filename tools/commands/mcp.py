@@ -199,7 +199,7 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
 
 
 def _config(settings: ClientSettings, name: str) -> NetworkConfig:
-    """Configure a node named MACHINE/ASSISTANT. It is no client, so it keeps its keys and messages."""
+    """Configure a node named MACHINE/ASSISTANT. Unlike a client, it keeps its keys and messages across restarts."""
     from zmesh.security import Keystore, default_node_name
 
     config = settings.network_config()

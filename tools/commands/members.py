@@ -53,6 +53,7 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
     missing = {node.node_id for node in status.missing}
     reasons = await _path_problems(context)
     nodes = _with_unreachable(nodes, reasons)
+    # A node is "cut off", and shown as unreachable, if a partition or a problem with the route separates it from us.
     cut_off = missing | reasons.keys()
     reports = table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off))
     warnings = [f"! {reason}" for reason in reasons.values()]
@@ -123,7 +124,7 @@ def _with_unreachable(nodes: list[NodeInfo], reasons: dict[str, str]) -> list[No
     return sorted(listed.values(), key=lambda node: node.node_id) if reasons else nodes
 
 
-# By ``NodeInfo.connection``, which is empty if nothing was sent recently.
+# The keys are values of ``NodeInfo.connection``, which is empty if nothing was sent to the node recently.
 CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by ZeroMQ", "": ""}
 
 
@@ -174,7 +175,8 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
             status_text += ", on two nodes"
         return [*columns, status_text, "built-in" if is_builtin(agent) else ""]
 
-    # The lines have the user's agents first, while the fields keep the order of the registry. Output uses only one.
+    # The text lists the user's agents first, while JSON keeps the order of the registry. So a report's line and its
+    # fields may describe different agents. That is harmless, because only one of the two forms is printed.
     lines = table([row(agent) for agent in sorted(found, key=is_builtin)])
     reports: Iterable[Report] = [
         Report("agent", [line], _agent_fields(agent, route_of(agent))) for line, agent in zip(lines, found, strict=True)

@@ -76,7 +76,7 @@ def parse_agent_id(text: str) -> int:
 TO = Argument(
     "to", "the receiver: an agent id, a capability (service name), or CAPABILITY@NODE", "TO", parse_destination
 )
-# Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
+# The command's function receives this argument as ``payload``, in bytes. From a shell, they need not be UTF-8.
 TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
 FORMAT = Argument(
     "--format",
@@ -87,7 +87,10 @@ FORMAT = Argument(
 
 
 def _encoding_of(payload: bytes, payload_format: str | None) -> Encoding:
-    """The label of a typed payload. Without one, a subscriber of ``int`` would unpack the text 7 as 55."""
+    """Choose the encoding that tells receivers how to decode the payload.
+
+    JSON must be marked as such. Otherwise, a subscriber of ``int`` would read the text 7 as MessagePack, and get 55.
+    """
     if payload_format == "bytes":
         return Encoding.BYTES
     try:
@@ -314,7 +317,10 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
 
 
 def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[str, bool]:
-    """Skipping suits a person who watches. A script that records or counts messages needs all of them."""
+    """Turn on ``--lossless`` if the options suggest that a script reads the output.
+
+    A person who watches can afford to skip messages. A script that records or counts them needs every one.
+    """
     is_script = as_json or arguments["count"] is not None or arguments["queue"] is not None
     return {"lossless": True} if is_script and not arguments["newest"] else {}
 
@@ -447,7 +453,10 @@ TOPIC_COLUMNS = ("TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW")
 
 
 def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize: bool) -> Iterable[Report]:
-    """A summary begins with the topics that have slow subscribers, and continues with the busiest."""
+    """Format the table of topics.
+
+    With ``may_summarize``, a long table is shortened. Topics with slow subscribers come first, then the busiest.
+    """
     heading, *lines = table([TOPIC_COLUMNS, *map(_topic_row, found)])
     matching = "" if pattern == ">" else f" that matches {pattern!r}"
     reports = [Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])]
@@ -543,7 +552,7 @@ async def say(context: CommandContext, words: tuple[str | None, str]) -> Reports
 
 
 def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> list[Report] | None:
-    """What the journals of stopped nodes have about a message; None for nothing.
+    """Look a message up in the journals of this machine's stopped nodes. Returns None if the mesh must be asked.
 
     Raises ``UsageError``, ``JournalError``.
     """
@@ -592,10 +601,11 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
     on_disk=why_on_disk,
 )
 async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:
-    """``node`` is only used by ``why_on_disk``, which answers if it is given."""
+    """Ask the running nodes about a message. ``node`` is always None, because ``why_on_disk`` handles --node."""
     await context.wait_for_sync()
     found = await context.network.why(message_id)
-    if context.is_client:  # it has joined only to ask
+    # A client has joined only to ask, so its own account of the message is left out.
+    if context.is_client:
         accounts = tuple(each for each in found.accounts if each.node_id != context.network.node_id)
         found = msgspec.structs.replace(found, accounts=accounts or found.accounts)
     yield _why_report(found)

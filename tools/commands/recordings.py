@@ -63,6 +63,7 @@ def _checked_message(event: object) -> RecordedPublication:
     checked_group_name(message.group)
     if message.key:
         checked_key(message.key)
+    # Decode the payload now, so that invalid base64 is found before anything is published.
     message.payload_bytes()
     return message
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from zmesh.security import StateFiles
 
 
+# ``state backup`` and ``state restore`` share these arguments.
 OF_COPY = (
     Argument("file", "the backup file", "FILE", user_path),
     Argument("--node", "the stopped node (default: the only one on this machine)", "NAME"),
@@ -66,6 +67,7 @@ def _files_of(settings: ClientSettings, name: str | None, *, is_strong: bool) ->
     keystore = keystore_of(config)
     files = keystore.state_files()
     if name is None:
+        # A store node exists only to run a Raft replica, so it is a candidate only if it has a Raft file.
         files = {each: paths for each, paths in files.items() if not is_store_node(each) or paths.strong.exists()}
     if name is None and len(files) > 1:
         raise UsageError(f"there are several nodes on this machine: choose one with --node, {' or '.join(files)}")
@@ -79,6 +81,7 @@ def _files_of(settings: ClientSettings, name: str | None, *, is_strong: bool) ->
 
 
 def _may_run_replica(node_id: str, owner: str) -> bool:
+    """Whether the two nodes share a machine, so that ``node_id`` may have the Raft replica of ``owner`` open."""
     return node_id.partition("/")[0] == owner.partition("/")[0]
 
 

@@ -1,4 +1,4 @@
-"""The writer of standard output, and the exit of a program.
+"""Writes the output of ``zmesh`` and ``zmesh-node``, and turns their errors into exit codes.
 
 A ``Report`` is one item to print, with lines for people and fields for JSON. Control characters in data from the
 network are escaped, so that a payload cannot move the terminal's cursor or forge a line.
@@ -55,7 +55,8 @@ class Report(msgspec.Struct, frozen=True):
     data: bytes | None = None
     # Print the lines to standard error, and only if that is a terminal.
     beside_output: bool = False
-    # Print them to standard error in any case. Together with ``beside_output``, that holds even with --json.
+    # Print the lines to standard error, even if that is not a terminal. With --json, this flag takes effect only if
+    # ``beside_output`` is set too.
     is_for_logs: bool = False
     # Nothing is known about the requested item. The only line says so, and ``zmesh`` exits.
     is_failure: bool = False
@@ -73,8 +74,9 @@ ERASE_LINE = "\r\x1b[K"
 class Console:
     """Writes reports to ``out``, above the line that the user is typing.
 
-    ``lost`` is called once, when writing fails for good. With ``is_log``, this does not include a full disk, which may
-    have room again later. The lock is needed because log records come from other threads.
+    The callback ``lost`` is called once, when the output can no longer be written. With ``is_log``, a full disk does
+    not count as such a failure, because it may have room again later. The console has a lock, because log records come
+    from other threads.
     """
 
     def __init__(self, out: TextIO, *, as_json: bool, lost: Callable[[OSError], None], is_log: bool = False) -> None:
@@ -299,7 +301,11 @@ def exit_code_of(error: NetworkError) -> ExitCode:
 
 
 def error_lines(error: NetworkError) -> list[str]:
-    """The text of an error, escaped. It may quote others, so only a list of mistakes in a file has several lines."""
+    """The escaped text of an error.
+
+    An error may quote text from other nodes, so its line breaks are escaped too. The exception is an error that lists
+    the mistakes in a file, which keeps one line for each mistake.
+    """
     if isinstance(error, ConfigurationError) and hasattr(error, "problems"):
         return [clean(line) for line in str(error).split("\n")]
     return [clean(str(error))]
@@ -331,7 +337,7 @@ def run_program(program: str, body: Callable[[], int]) -> int:
 
 
 def output_lost(error: OSError) -> NoReturn:
-    """End the program because it cannot write any more. The reason is only printed if there may be a reader."""
+    """End the program because its output cannot be written. If the reader has gone, the program ends silently."""
     if error.errno in READER_GONE_ERRORS:
         raise BrokenPipeError from error
     discard_output()

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
         Progress,
     )
 
-# Members report other nodes in their heartbeats, four per second on a LAN. After two without changes, all is known.
+# A client assumes that it knows the whole mesh once its registry has not changed for this long. The time covers two
+# heartbeats on a LAN, and members report the other nodes in their heartbeats.
 QUIET_S = 0.6
 # After this time, a command tells the user what it is waiting for.
 SILENT_WAIT_S = 1.0
@@ -224,5 +225,5 @@ def table_reports(
 
 
 def is_unheard(node: NodeInfo | AgentNode) -> bool:
-    """Whether only other nodes report it as active. They may not have noticed yet that it has stopped."""
+    """Whether other nodes list the node as up, but this one has not heard from it. The node may have just stopped."""
     return node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.last_heartbeat

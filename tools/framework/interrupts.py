@@ -1,4 +1,4 @@
-"""Ctrl-C during the imports at a program's start, which would otherwise print a traceback."""
+"""Lets Ctrl-C end a program quietly while it is still importing modules. Python would print a traceback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from collections.abc import Iterator
 def loading() -> Iterator[None]:
     """While modules are imported, an interrupt ends the process at once: nothing has to be cleaned up yet."""
     before = signal.getsignal(signal.SIGINT)
-    if before is signal.default_int_handler:  # a shell lets programs in the background ignore it
+    # Replace only the default handler. A shell makes background programs ignore SIGINT, and that must remain so.
+    if before is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         yield

@@ -54,8 +54,12 @@ arguments_json: Final = msgspec.json.Encoder(enc_hook=_as_typed).encode
 
 
 def unknown_fields(schema: Schema, value: object) -> Iterator[tuple[str, str | None]]:
-    """The path of each field that a linked schema does not know, with the absent field that was probably meant."""
+    """Yield the path of each field of ``value`` that the schema lacks, and the name that was probably meant, or None.
+
+    An example is ``("pages[0].titel", "title")``. The schema's ``$ref`` entries must have been resolved by ``linked``.
+    """
     reported: set[str] = set()
+    # The value is walked depth first. Each entry has a path, the schemas that may apply there, and the value there.
     pending: list[tuple[str, list[Schema], object]] = [("", [schema], value)]
     while pending and len(reported) < MAX_COMPARED_FIELDS:
         path, schemas, current = pending.pop()
@@ -92,6 +96,7 @@ def _is_nested(value: object) -> bool:
 
 
 def _items(arrays: list[Schema], index: int) -> list[Schema]:
+    """The schemas that the array members of a union have for the item at ``index``."""
     items = []
     for array in arrays:
         fixed = array.get("prefixItems")

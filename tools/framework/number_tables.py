@@ -1,4 +1,8 @@
-"""Parses numbers, and tables of them as spreadsheets and numpy save them. An ambiguous table raises ``ValueError``."""
+"""Parses numbers, and tables of numbers as spreadsheets and numpy save them.
+
+The delimiter is guessed from the text. The difficulty is the comma: ``1,5`` can be two columns, or one number with a
+decimal comma. If a table of several lines does not show which is meant, ``ValueError`` is raised.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 _WORDS: Final = {"nan": None, "true": True, "false": False}
-_MISSING_VALUES: Final = ("na", "n/a", "null", "none", "inf", "infinity")  # these are no column names
+# A first row with one of these words is data, and must not be skipped as a header.
+_MISSING_VALUES: Final = ("na", "n/a", "null", "none", "inf", "infinity")
 _DECIMAL_COMMA: Final = re.compile(r"[-+\N{MINUS SIGN}]?\d+,\d+(?:[eE][-+]?\d+)?")
 _THOUSANDS: Final = re.compile(r"[-+\N{MINUS SIGN}]?[1-9]\d{0,2},\d{3}")
 
@@ -28,7 +33,12 @@ def parse_number(word: str) -> int | float | None:
 
 
 def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
-    """One row or one column gives one dimension. A first row of column names is skipped."""
+    """Parse lines into a list of rows, or into a flat list if there is only one row or one column.
+
+    A first row of column names is skipped. ``has_integers`` says that the values must be integers, which rules out a
+    column of decimal commas.
+    """
+    # The keys are line numbers, for error messages. Empty lines and comments are left out.
     rows = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
     header = rows.pop(min(rows)) if len(rows) > 1 and _is_header(rows[min(rows)]) else ""
     delimiter = next((sign for sign in "\t;," if any(sign in line for line in rows.values())), None)
@@ -39,6 +49,7 @@ def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
                 f"line {at}, {line!r:.60}, could be one number with a decimal comma, or two columns: write a decimal "
                 "point, separate the columns with semicolons, or add a first row of column names"
             )
+        # A header with one name shows that there is one column, so choose a delimiter that splits nothing.
         if len(_split(header, ",")) == 1:
             delimiter = ";"
     cells = {at: _split(line, delimiter) for at, line in rows.items()}
@@ -75,6 +86,7 @@ def _check_header(header: str, delimiter: str | None, cells: Mapping[int, Sequen
 
 
 def _may_be_one_column(rows: Mapping[int, str]) -> bool:
+    """Whether each line could be a single number, such as ``1,5`` or ``2``."""
     cells = [line.strip(' "') for line in rows.values()]
     return all(_DECIMAL_COMMA.fullmatch(cell) or isinstance(parse_number(cell), int) for cell in cells)
 

@@ -34,11 +34,13 @@ if TYPE_CHECKING:
 
 # -- text and fields ---------------------------------------------------------------------------------------------------
 
-SHOWN_CHARACTERS = 400  # of a payload on one line, which takes a few terminal rows
+# A payload is cut to this length, which fills a few terminal rows.
+SHOWN_CHARACTERS = 400
 
 
 def payload_text(payload: bytes) -> str:
     """A payload on one line, truncated to a few terminal rows."""
+    # A character has at most 4 bytes in UTF-8.
     text = clean(payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace"))
     if len(payload) <= 4 * SHOWN_CHARACTERS and len(text) <= SHOWN_CHARACTERS:
         return text
@@ -51,7 +53,9 @@ def table(rows: Sequence[Sequence[str]]) -> list[str]:
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
-MAX_LISTED = 50  # rows. A longer list is summarized, unless the command has ``--all``
+# A list with more rows than this is summarized, unless the command has ``--all``.
+MAX_LISTED = 50
+# A summary shows this many rows.
 SUMMARY_ROWS = 20
 
 
@@ -95,11 +99,16 @@ def relays_text(node: NodeInfo) -> str:
 
 # -- events in the mesh ------------------------------------------------------------------------------------------------
 
-RELAYS = "relays"  # the event for a node that begins or ceases to need them
+# This JSON event says that this node has started or stopped using relays.
+RELAYS = "relays"
 
 
 class RegistryReports:
-    """Converts the registry's events to reports. It remembers each node and agent, to describe changes."""
+    """Converts the registry's events to reports. It remembers each node and agent, to describe changes.
+
+    Each line begins with a sign: ``+`` for an arrival, a recovery or a change, ``-`` for a departure, and ``?`` for a
+    node or agent that is present but not in service.
+    """
 
     def __init__(self, known: Iterable[str] = ()) -> None:
         """``known`` has the names of nodes that joined before the first event."""
@@ -108,7 +117,7 @@ class RegistryReports:
         self._agents: dict[tuple[str, int], AgentNode] = {}
 
     def report(self, event: RegistryEvent) -> Report | None:
-        """The report of an event. None for this node, which the banner describes, unless its relays change."""
+        """Return an event's report. An event about this node itself gives None, unless its use of relays changes."""
         node = event.node
         agent = event.agent
         lines = self._lines(event)
@@ -211,12 +220,13 @@ def message_report(message: AgentMessage) -> Report:
     return Report("message", [f"{_kind(message)} from {sender}: {summary}"], fields, timed=True)
 
 
-# The JSON of a picture would take a second to write. The field ``payload`` always has the whole message.
+# Larger payloads are not decoded: converting an image to JSON would take a second. The field ``payload`` always has the
+# whole message.
 MAX_VALUE_BYTES = 64 * 1024
 
 
 def value_fields(message: AgentMessage) -> dict[str, object]:
-    """The payload of a message for JSON, with its label, and with its decoded value if that is small and valid."""
+    """The JSON fields of a message's payload: its bytes, its format, and its decoded value if small and valid."""
     fields = {**payload_fields(message.payload), "format": message.encoding.name.lower()}
     if not message.encoding:
         return fields
@@ -300,7 +310,8 @@ def _kind(message: AgentMessage) -> str:
 
 # -- the banner of ``zmesh-node`` --------------------------------------------------------------------------------------
 
-INVITATION_S = 3600.0  # the lifetime of the banner's join string: time to walk to the next machine
+# The banner's join string is valid for this long, which leaves time to walk to the next machine.
+INVITATION_S = 3600.0
 LABEL_WIDTH = 14
 
 
@@ -309,7 +320,8 @@ def banner(
 ) -> Report:
     """Create the banner. ``join`` is a new join string, or None if this machine does not hold the authority.
 
-    ``takes_codes`` means that a user can type the code of another machine here, which is shorter.
+    ``takes_codes`` means that a user can type a new machine's pairing code at this node's prompt. The banner then
+    recommends the code, because it is shorter than a join string.
     """
     origin = ", created on this machine" if info.has_authority else ""
     lines = [
@@ -374,16 +386,17 @@ def _item(label: str, values: Sequence[str]) -> list[str]:
     return [f"  {name:<{LABEL_WIDTH}}{value}" for name, value in zip(labels, values, strict=False)]
 
 
-UNREACHED = "unreached"  # the event, and the field, in JSON
+# In JSON, both the event and the field for nodes that did not answer have this name.
+UNREACHED = "unreached"
 
 
 def decision_reports(
     report: Report, reach: Reach, warnings: Sequence[str] = (), *, says_where: bool = False
 ) -> Iterator[Report]:
-    """Yield the report of a decision, with the nodes that have confirmed it. Then raise ``Incomplete`` if some have
-    not.
+    """Yield the report of an administrative change, such as a revocation, and name the nodes that have confirmed it.
 
-    ``says_where`` means that its lines name those nodes already.
+    ``says_where`` means that ``report`` already names those nodes. If some nodes have not confirmed the change,
+    ``Incomplete`` is raised after the last report.
     """
     where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached and not says_where else []
     fields = {**report.fields, **msgspec.to_builtins(reach), "warnings": list(warnings)}

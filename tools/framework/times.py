@@ -11,6 +11,8 @@ from zmesh.errors import UsageError
 from zmesh.tools.framework.options import duration
 
 _DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
+# This pattern matches a day, a time of day or both, as in "tomorrow at 9:30 pm +02:00". The group ``rest`` has the
+# minutes and seconds, and ``half`` has "am" or "pm".
 _DAY_AND_CLOCK: Final = re.compile(
     r"(?P<day>yesterday|today|tomorrow|\d{4}-\d\d-\d\d)?(?:t| at | )?"
     r"(?:(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d)?)? ?(?P<half>am|pm)? ?(?P<offset>z|utc|[+-][\d:]+)?)?"
@@ -35,7 +37,7 @@ def future_time(text: str) -> datetime:
     with suppress(ValueError, OverflowError):
         return now + duration(text.strip().removeprefix("in"))
     with suppress(ValueError, OverflowError):
-        # With an offset, the next occurrence may have another date than on this machine.
+        # Try the surrounding days too. In the time zone of the given offset, the date may differ from this machine's.
         moments = [_moment(text, date.today() + timedelta(days)) for days in range(-2, 4)]
         return next((moment for moment in moments if moment > now), moments[0])
     raise UsageError(

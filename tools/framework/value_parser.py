@@ -43,6 +43,7 @@ _BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.f
 _NULL_WORDS: Final = ("", "null", "none")
 _QUOTING_ADVICE: Final = "in a shell or at the prompt, it needs single quotes around it"
 _AS_STRING_ADVICE: Final = "to pass it as text, write it as a JSON string after :="
+# A conversion returns this marker if the text does not fit the type. None cannot be used, because it is a valid value.
 _NO_MATCH: Final = object()
 _TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
 _MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
@@ -84,6 +85,7 @@ def arguments_of(
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
     schema = linked(schema)
     known = list(schema.get("properties", ()))
+    # Group the named words by their path, such as ``options.depth``.
     by_name: dict[str, list[Assignment]] = {}
     for assignment in assignments:
         if assignment.name:
@@ -150,7 +152,10 @@ def unread_arguments(schema: Schema, assignments: Sequence[Assignment], argument
 
 
 def _looks_like_arguments(schema: Schema, text: str) -> bool:
-    """Whether a text is meant as an object whose first key resembles a parameter's name, or another key is one."""
+    """Whether a text seems to be a JSON object of the function's arguments, even if it is malformed.
+
+    That is assumed if its first key resembles a parameter's name, or if another key is exactly such a name.
+    """
     key = first_key(text)
     names = schema["properties"]
     if key and any(f'"{name}":' in text[:INSPECTED_CHARS] for name in names):
@@ -195,7 +200,10 @@ def _fits(schema: Schema, fields: object) -> bool:
 def _argument_file(
     function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
 ) -> dict[str, Any]:
-    """The arguments in an unnamed file, if it is a JSON object of them. Otherwise it is the value of ``parameter``."""
+    """Read a positional ``@FILE`` as a JSON object of arguments.
+
+    Returns an empty dict if the file should be the value of ``parameter`` instead.
+    """
     known = list(schema["properties"])
     try:
         fields = parse_json(_text_of(files[file], file))
@@ -206,6 +214,7 @@ def _argument_file(
     unknown = [name for name in fields if name not in known]
     if not unknown:
         return fields
+    # If some keys are parameters and the others resemble parameters, the file has arguments with a spelling mistake.
     unused = [name for name in known if name not in fields]
     if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
         advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
@@ -220,6 +229,7 @@ def _merged(base: Any, override: Any) -> Any:
 
 
 def _put(parent: Any, path: Sequence[str], value: Any) -> None:
+    """Store a value in nested dicts: the path ``["a", "b"]`` sets ``parent["a"]["b"]``."""
     *outer, name = path
     for step in outer:
         parent = parent.setdefault(step, {}) if isinstance(parent, dict) else None
@@ -229,6 +239,7 @@ def _put(parent: Any, path: Sequence[str], value: Any) -> None:
 
 
 def _schema_at(schema: Schema, path: str) -> Schema:
+    """The schema of the field at a dotted path. Raises ``ValueError`` if a class has no such field."""
     for step in path.split("."):
         objects = [member for member in alternatives(schema) if member.get("type") == "object"]
         found = [member["properties"][step] for member in objects if step in member.get("properties", ())]
@@ -331,6 +342,7 @@ def _choices(schema: Schema) -> Sequence[Any]:
 
 
 def _chosen(schema: Schema, text: str) -> Any:
+    """Match a word with one of an enumeration's values, ignoring case if that leaves only one match."""
     choices = _choices(schema)
     if text in choices:
         return text
@@ -359,6 +371,7 @@ def _exact_json(schema: Schema, text: str) -> Any:
 
 
 def _converted(schema: Schema, text: str) -> Any:
+    """Convert a word to the schema's type, and accept informal spellings such as ``yes`` or ``1,2,3``."""
     kind = schema.get("type")
     word = text.strip()
     if kind == "null":

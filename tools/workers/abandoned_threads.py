@@ -40,10 +40,11 @@ class _ExecutorCall:
 class _Pool(NamedTuple):
     """A snapshot of a thread pool or an executor that has abandoned threads."""
 
-    # This maps each running call that is abandoned to the loop's time since when.
+    # This maps each abandoned call that is still running to the loop's time at which it was abandoned.
     abandoned: dict[object, float]
     # These jobs and calls wait for a thread. A job counts once, however many of its steps are queued.
     waiting: set[object]
+    # Whether the pool also has threads that are not abandoned, and so can still serve the waiting calls.
     has_other_threads: bool
 
 
@@ -77,16 +78,19 @@ class AbandonedThreads:
 
     def has_live_work(self) -> bool:
         """Whether any handler or job is running that does not depend on the end of an abandoned thread."""
+        # Count all handlers and jobs. Then discount those that wait for a slot, or for a pool of only abandoned
+        # threads.
         count = sum(mailbox.running for mailbox in node_of(self._network).plane.mailboxes.values())
         for server in functions_of(self._network).servers:
             if server.job_worker is not None:
                 count += server.job_worker.running_jobs
-            # If a call waits for the slot of live work, that work is counted.
+            # A call that waits for a slot is not live itself. If the slot's holder is live, it is already counted.
             if server.slots is not None:
                 count -= server.slots.waiting_calls
         return count > sum(len(pool.waiting) for pool in self._pools() if not pool.has_other_threads)
 
     def _pools(self) -> Iterator[_Pool]:
+        """Yield a snapshot of each pool with abandoned calls: first zmesh's thread pools, then the loop's executors."""
         for pool in [each for each in pools_with_abandoned_calls if each.loop is self._loop]:
             queued = pool.queued()
             abandoned: dict[object, float] = {
@@ -107,6 +111,7 @@ class AbandonedThreads:
     # -- executors -----------------------------------------------------------------------------------------------------
 
     def _run_tracked(self, executor: Executor | None, func: Callable[..., object], *args: object) -> Any:
+        """Stand in for ``loop.run_in_executor``, and track each call that the user's code sends to a thread pool."""
         is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
         if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
             return self._run_in_executor(executor or self._internal, func, *args)
@@ -128,6 +133,7 @@ class AbandonedThreads:
             self._executor_calls.discard(tracked)
 
     def _on_future_done(self, tracked: _ExecutorCall, _future: object) -> None:
+        # A call that has finished is no longer in ``_executor_calls``, so the mark affects only one that still runs.
         if tracked.has_started:
             tracked.abandoned_at = self._loop.time()
         else:

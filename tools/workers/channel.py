@@ -18,7 +18,8 @@ from zmesh.tools.workers.reloader import WorkingDirectory
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.handover import HandoverStep, Remainder
 
-MAX_LINE_BYTES: Final = 2**32  # One line has all events that a worker hands over, which flow control limits.
+# The limit is high, because one line has all events that a worker hands over. Flow control bounds their size.
+MAX_LINE_BYTES: Final = 2**32
 # An error or a traceback is cut to this length.
 MAX_TEXT_CHARS: Final = 100_000
 
@@ -45,10 +46,11 @@ class Load(_Message, frozen=True):
 class Join(_Message, frozen=True):
     """Join the mesh, and run the startup code."""
 
+    # The supervisor's node is being drained, so the worker starts in maintenance mode.
     is_drained: bool
     # Another worker stops when this one is ready, so all callers must know this one by then.
     is_replacement: bool
-    # These subscribers wait for ``HandOver``.
+    # These subscribers replace those of an old worker, and handle no events until ``HandOver`` tells them to.
     successors: tuple[str, ...] = ()
     # The previous pattern of each durable subscriber whose pattern has changed.
     former_patterns: dict[str, str] = {}
@@ -57,14 +59,17 @@ class Join(_Message, frozen=True):
 
 
 class HandOver(_Message, frozen=True):
-    """Perform one step of a handover for these subscribers, and answer with ``HandedOver``."""
+    """Perform one step of moving subscriptions between workers (``handover.py``), and answer with ``HandedOver``."""
 
     step: HandoverStep
+    # The keys name the subscribers that take part. Each value carries what a predecessor has left unhandled.
     remainders: dict[str, Remainder]
     timeout_s: float
 
 
 class Drain(_Message, frozen=True):
+    """Enter or leave maintenance mode. After entering it, send ``Drained`` when the running work has finished."""
+
     is_on: bool
 
 
@@ -76,6 +81,8 @@ class Retire(_Message, frozen=True):
 
 
 class Stop(_Message, frozen=True):
+    """Shut down. With ``only_if_idle``, a worker that has unfinished work ignores this order."""
+
     skips_grace_period: bool
     only_if_idle: bool = False
 
@@ -117,6 +124,8 @@ class Retired(_Message, frozen=True):
 
 
 class ShutdownCode(_Message, frozen=True):
+    """The user's shutdown code has begun or ended."""
+
     is_running: bool
 
 

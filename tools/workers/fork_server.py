@@ -85,6 +85,7 @@ def _serve(supervisor: socket.socket) -> socket.socket | None:
     """
     # Each worker's channel, by its process id.
     channels: dict[int, socket.socket] = {}
+    # SIGCHLD writes to this socket pair, so that the exit of a worker ends the wait below.
     wakeup, wakeup_writer = socket.socketpair()
     with wakeup, wakeup_writer:
         wakeup_writer.setblocking(False)
@@ -114,6 +115,7 @@ def _serve(supervisor: socket.socket) -> socket.socket | None:
 
 
 def _report_exits(channels: dict[int, socket.socket]) -> None:
+    """Reap the children that have exited, and send each worker's exit code to the supervisor on its channel."""
     from zmesh.tools.workers.channel import Exited, encode
 
     while channels:

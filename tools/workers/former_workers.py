@@ -42,7 +42,7 @@ class FormerWorkers:
         self._keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
         self._incidents = node_of(network).plane.runtime.incidents
         self._deliveries: dict[str, asyncio.Task[None]] = {}
-        # The ``_version_of`` each journal when it was last found empty.
+        # For each journal that was found empty, this dict has the result of ``_version_of`` at that time.
         self._empty: dict[str, tuple[int, ...]] = {}
         self.workers_changed = asyncio.Event()
 
@@ -69,6 +69,7 @@ class FormerWorkers:
             await asyncio.wait([delivery])
 
     async def _check(self, name: str, path: Path) -> None:
+        """Start a delivery process if the journal has messages, and no process has or needs its name."""
         if name in self._deliveries and not self._deliveries[name].done():
             return
         version = _version_of(path)
@@ -122,7 +123,10 @@ class FormerWorkers:
 
 
 def _version_of(path: Path) -> tuple[int, ...]:
-    """A value that changes when a process writes to a journal. A killed one leaves only a new write-ahead log."""
+    """A value that changes when a process writes to a journal.
+
+    The directory's time is included, because a killed process may leave only a new write-ahead log beside the file.
+    """
     try:
         return path.stat().st_mtime_ns, path.parent.stat().st_mtime_ns
     except OSError:

@@ -1,4 +1,11 @@
-"""The supervisor's side of moving the only worker's subscriptions to its successor (``zmesh/topics/handover.py``)."""
+"""Moves subscriptions from an old worker to its successor, so that no event is lost, repeated or reordered.
+
+The supervisor directs this *handover* if it has exactly one worker. It orders four steps: the old subscriber pauses,
+the new one subscribes, the old one releases its subscription, and the new one resumes. The events that the old
+subscriber has not handled, its *remainder*, are passed to the new one. ``zmesh/topics/handover.py`` performs the steps.
+
+If the two workers cannot run at the same time, ``TemporarySubscribers`` collects the events in between.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +67,7 @@ class TemporarySubscribers:
 
 
 async def perform(handovers: Mapping[str, Handover], order: HandOver) -> dict[str, Remainder]:
+    """Perform one step for all subscribers that the order names, and return their remainders by name."""
     steps = (handovers[name].perform(order.step, each, order.timeout_s) for name, each in order.remainders.items())
     return dict(zip(order.remainders, await asyncio.gather(*steps), strict=True))
 
@@ -67,8 +75,8 @@ async def perform(handovers: Mapping[str, Handover], order: HandOver) -> dict[st
 def predecessors(old: Subscriptions, new: Subscriptions) -> dict[str, str]:
     """Map each new subscriber to the old one that it replaces.
 
-    It has the same name, or the same options. Otherwise both are durable, with the same queue name and overlapping
-    patterns, and neither has another such match.
+    Subscribers are matched by name first, and then by equal options, which finds renamed ones. Of the rest, two durable
+    subscribers match if they have the same queue name and overlapping patterns, and neither has another such match.
     """
     found = {name: name for name in new if name in old and follows_state(old[name]) == follows_state(new[name])}
     for name, subscription in new.items():
@@ -103,9 +111,10 @@ def former_patterns(running: Iterable[Subscriptions], new: Subscriptions) -> dic
 
 
 async def hand_over_state(old: Subscribers, new: Subscribers, timeout_s: float) -> None:
-    """Start the subscribers that follow state, as soon as their worker has started and their predecessors have paused.
+    """Hand over the subscribers that *follow state*, as soon as the new worker has started.
 
-    They cannot wait for ``hand_over``, because the worker's calls and health checks may need their values.
+    Such a subscriber has ``last_values`` or ``newest``. It cannot wait for ``hand_over``, because the new worker's
+    calls and health checks may need its values.
     """
     names = predecessors(old.subscriptions, new.subscriptions)
     names = {name: former for name, former in names.items() if follows_state(new.subscriptions[name])}
@@ -129,6 +138,7 @@ async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeo
     await asyncio.sleep(settling_s)
     if new.is_serving:
         remainders |= await old.perform(HandOver(HandoverStep.RELEASE, remainders, timeout_s))
+    # If the new worker has failed, even during the release, the old one continues.
     if not new.is_serving:
         await old.perform(HandOver(HandoverStep.RESUME, remainders, timeout_s))
     else:

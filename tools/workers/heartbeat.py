@@ -1,6 +1,8 @@
-"""How a worker shows its supervisor that it is well, without a wake-up or a message of its own.
+"""The heartbeat by which a worker shows its supervisor that its event loop is running.
 
-Both have the same anonymous file open. It begins with three timestamps, and ``faulthandler`` appends stacks to it.
+The worker and the supervisor have the same anonymous file open. The worker writes timestamps to the start of the file,
+and ``HangMonitor`` in the supervisor reads them. A heartbeat therefore needs no message and no wake-up of its own. When
+the supervisor signals a hung worker, ``faulthandler`` appends the worker's stacks to the file.
 """
 
 from __future__ import annotations
@@ -30,9 +32,13 @@ from zmesh.tools.workers.channel import Unhealthy, encode
 _log = logging.getLogger("zmesh.node")
 
 TIMESTAMP: Final = struct.Struct("d")
-LOOP_OFFSET: Final = 0  # The event loop last ran at this time. It is 0 during startup and shutdown code.
-SPARED_OFFSET: Final = 8  # The blocking code is spared until this time. It is infinite in a debugger.
-CONTROL_OFFSET: Final = 16  # The control thread last saw the loop blocked at this time, so the GIL was free.
+# The file begins with three monotonic timestamps. The first says when the event loop last ran. It is 0 during startup
+# and shutdown code.
+LOOP_OFFSET: Final = 0
+# The second says until when blocking code must not be interrupted. It is infinite in a debugger.
+SPARED_OFFSET: Final = 8
+# The third says when the control thread last saw the loop blocked. That thread ran then, so the GIL was free.
+CONTROL_OFFSET: Final = 16
 STACKS_OFFSET: Final = 24
 MIB: Final = 2**20
 
@@ -95,7 +101,9 @@ class WorkerWatchdog(HangWatchdog):
         return self._timers.next_idle_check(now)
 
     def _check_threads(self) -> None:
-        limit_s = self._timeout_s / 2  # The thread has had its own time limit already.
+        """Ask the supervisor, once, for a replacement if an abandoned thread keeps other work waiting."""
+        # Half of the hang timeout is enough, because the thread has already had the time limit of its call.
+        limit_s = self._timeout_s / 2
         blocking = self._threads.blocking(limit_s)
         if self.culprits or not blocking:
             self.culprits.update(blocking)
@@ -111,6 +119,7 @@ class WorkerWatchdog(HangWatchdog):
                 return
 
     def _enforce(self, blocked_s: float) -> None:
+        """Write the timestamps from which the supervisor decides whether to send the signal."""
         os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)
 
     def _is_due(self) -> bool:

@@ -83,6 +83,7 @@ class HangMonitor:
             self._timers.remove(self._check)
 
     def _check(self, now: float) -> float:
+        """Measure how long the worker's loop has been silent, and set ``_is_hung``. Returns the next check's time."""
         # Cap the elapsed time: a longer gap means that the supervisor was suspended, and probably the worker too.
         elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
         self._checked_at = now
@@ -104,6 +105,7 @@ class HangMonitor:
         return self._timers.next_idle_check(now)
 
     async def _interrupt(self) -> Hang:
+        """Signal the thread that probably blocks the worker, and find the suspected code and jobs in the stack dump."""
         worker = self._worker
         reason = f"did not answer for {self._silent_s:.0f} s (see --hang-timeout-s)"
         is_gil_free = time.monotonic() - self._worker.timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s

@@ -1,4 +1,8 @@
-"""The names of a node's workers, and the settings that go with them."""
+"""The names of a node's workers, and the settings that go with them.
+
+Each worker is a node of its own. The first worker of the supervisor ``desk`` is ``desk/worker-1``, and that of
+``desk/api`` is ``desk/api-worker-1``.
+"""
 
 from __future__ import annotations
 

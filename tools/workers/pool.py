@@ -125,7 +125,8 @@ class WorkerPool:
     ) -> None:
         """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``.
 
-        Subscribers that replace those of ``predecessor`` wait for ``hand_over``, unless they follow state.
+        Subscribers that replace those of ``predecessor`` handle no events until ``hand_over`` is called.
+        ``hand_over_state`` describes the exception.
         """
         await worker.wait_until_loaded()
         self.has_loaded = True

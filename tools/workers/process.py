@@ -103,8 +103,10 @@ class WorkerProcess:
         self.stalled_tick: float | None = None
         # The first reason to replace the worker.
         self.unhealthy: channel.Unhealthy | None = None
-        self.is_retiring = False  # It takes no new work, and finishes its running work without a time limit.
-        self._must_stop = False  # Its retirement is complete, or another fault has ended it.
+        # A retiring worker takes no new work, and finishes its running work without a time limit.
+        self.is_retiring = False
+        # This flag is set when that work has finished, or when a fault leaves no time for it.
+        self._must_stop = False
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
@@ -125,6 +127,7 @@ class WorkerProcess:
 
     @property
     def is_answering(self) -> bool:
+        """False while the worker's event loop has not run since ``HangMonitor`` found it stalled."""
         return self.timestamp(LOOP_OFFSET) != self.stalled_tick
 
     def timestamp(self, offset: int) -> float:
@@ -140,7 +143,7 @@ class WorkerProcess:
 
     @property
     def exit_reason(self) -> str:
-        """Why it has ended, to follow its name in a sentence."""
+        """Why the worker has ended, as a phrase to follow its name, such as "exited with code 1"."""
         if self.failure is not None:
             return f"failed: {self.failure.error}".replace("failed: startup failed:", "failed to start:", 1)
         if self._exit_code is None:
@@ -264,7 +267,11 @@ class WorkerProcess:
         self._interrupt_import()
 
     async def wait_for_quick_exit(self, step_s: float) -> None:
-        """Wait for the user's shutdown code, but only ``step_s`` for it to begin, and for the exit after it."""
+        """Wait for the worker's exit during a reload, and return early if a stage takes too long.
+
+        The user's shutdown code must begin within ``step_s``, and may run for ``STOP_MARGIN_S``. The process must then
+        exit within ``step_s``.
+        """
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._until(lambda: self._runs_shutdown_code), step_s)
             await asyncio.wait_for(self._until(lambda: not self._runs_shutdown_code), STOP_MARGIN_S)

@@ -1,4 +1,8 @@
-"""Finds the user's new code: behind a switched link, or by watching the source files for ``--reload``."""
+"""Finds the user's new code for a restart of the workers.
+
+A deployment often points a symbolic link, such as ``current``, at a new release directory. ``WorkingDirectory`` lets
+new workers follow that link. During development, ``changed_files`` watches the source files for ``--reload``.
+"""
 
 from __future__ import annotations
 

@@ -35,8 +35,8 @@ STABLE_S: Final = 30.0
 CRASH_LOOP_EXITS: Final = 3
 SURGE_POLL_S: Final = 1.0
 RETIRE_POLL_S: Final = 1.0
-# For each configured worker, this many replaced ones may be finishing their work. Work that never ends must not fill
-# the machine with processes, so the oldest beyond that gets the grace period.
+# For each configured worker, at most this many replaced workers may still be finishing their work. If there are more,
+# the oldest is stopped with the grace period, so that work that never ends cannot fill the machine with processes.
 MAX_REPLACED_PER_WORKER: Final = 3
 # After this many heartbeat intervals, other nodes know what this node knows.
 SETTLING_HEARTBEATS: Final = 2
@@ -52,8 +52,10 @@ class Supervisor:
 
     Each worker has a number, which is part of its node's name. A *restart task* for each number restarts its worker
     with exponential backoff. A rolling restart starts a worker under the lowest free number, gives that number a
-    restart task once the worker serves, and then retires an old number. The only worker hands its subscriptions over
-    to its successor, through temporary subscribers if the two cannot overlap.
+    restart task once the worker serves, and then retires an old number.
+
+    If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``). While slow code
+    blocks all workers, one extra *surge worker* serves new calls.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Supervisor:
         return worker_number(self._network.node_id, node_id) > 0
 
     def _needs_name(self, name: str) -> bool:
+        """Whether a worker has this name, or may get it in a replacement that is under way."""
         workers = (*self.pool.processes, *self.pool.current.values())
         return self._replacing.locked() or any(worker.name == name for worker in workers)
 
@@ -184,6 +187,7 @@ class Supervisor:
             is_started = False
 
     def _note_attempt(self, worker: WorkerProcess) -> None:
+        """Record that a worker has started or has failed to, and update the supervisor's readiness."""
         self._tried.add(worker.number)
         if len(self._tried) >= self._count:
             self.first_round.set()
@@ -317,7 +321,9 @@ class Supervisor:
             if not await self._replace(number):
                 return False
             keeps_last_name = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(number)
-        # One name is now unused. If messages may wait for it, the worker with the extra number makes room for it.
+        # The rolling restart has shifted the numbers: workers 1 and 2 have become 3 and 1. Messages may wait for the
+        # name that is now unused. If so, replace the worker with the extra number once more, so that the name is in use
+        # again.
         extra = self._count + 1
         if keeps_last_name and extra in self.pool.current:
             return await self._replace(extra)
@@ -392,7 +398,10 @@ class Supervisor:
     # -- callers and subscribers during a replacement ------------------------------------------------------------------
 
     async def _release_callers(self) -> None:
-        """Callers stop waiting once they know the successors of all old or unhealthy workers, or those have failed."""
+        """Remove ``RELOADING_KEY``, which makes callers wait for new workers, unless a replacement is still due.
+
+        The delay lets the callers learn of the new workers first. The key is also removed if those have failed.
+        """
         await asyncio.sleep(self._settling_s)
         async with self._replacing:
             if not self._stop.restart.is_set() and self.pool.unhealthy.isdisjoint(self.pool.current.values()):
@@ -401,7 +410,10 @@ class Supervisor:
 
     @property
     def _only_worker(self) -> WorkerProcess | None:
-        """The worker that hands over its subscriptions. Several workers have no common order of events to keep."""
+        """The worker that should hand over its subscriptions, or None.
+
+        There is no handover if several workers are configured, because they do not handle events in a common order.
+        """
         workers = [worker for worker in self.pool.current.values() if worker.is_serving and worker.is_answering]
         return workers[0] if workers and self._count == 1 else None
 

@@ -221,6 +221,7 @@ class WorkerNode:
                     self._stop.hurry()
                 case Stop() if not (self._stop.is_set or (message.only_if_idle and self._has_work())):
                     self._stop.set()
+        # The channel has closed, so the supervisor is gone.
         self._stop.hurry()
 
     def _has_work(self) -> bool:
@@ -270,7 +271,7 @@ class WorkerNode:
         _report_shutdown_code(writer, is_running=False)
 
     async def _greet_other_nodes(self) -> None:
-        """Ping all other nodes. One that has answered knows this worker, and can call it when the old one stops."""
+        """Ping all other nodes. A node that has answered knows this worker, and can call it when the old one stops."""
         network = self._network
         await network.wait_for_news()
         others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]

@@ -1,4 +1,4 @@
-"""``ClockSteps``: tells time that has passed from time that the wall clock has skipped because it was set."""
+"""``ClockSteps``: detects *steps* of the wall clock, the jumps that happen when NTP or a user sets the time."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ class ClockSteps:
         """``steady_clock`` gives seconds, cannot be set, and continues while the machine sleeps."""
         self._wall_ms = wall_ms
         self._steady_clock = steady_clock
+        # The difference between the two clocks stays constant until the wall clock is set.
         self._origin_ms = wall_ms() - round(1000 * steady_clock())
         self._forward: deque[ForwardStep] = deque(maxlen=MAX_STEPS)
         self._count = 0
@@ -37,12 +38,18 @@ class ClockSteps:
         return self._count
 
     def offset_ms(self) -> int:
-        """The sum of all steps, forwards and backwards. Its change converts an earlier time to the present setting."""
+        """The sum of all steps, forwards and backwards.
+
+        To correct an earlier timestamp, add the amount by which this sum has changed since the timestamp was taken.
+        """
         self._compare()
         return self._offset_ms
 
     def skipped_ms(self, within_ms: float) -> int:
-        """How far the clock was set forwards in the last ``within_ms``. Add this to an age limit of that length."""
+        """How far the clock was set forwards in the last ``within_ms``.
+
+        To expire items after an hour, compare their age with one hour plus ``skipped_ms`` of one hour.
+        """
         self._compare()
         since = self._steady_clock() - within_ms / 1000
         return sum(step.size_ms for step in self._forward if step.noticed_at >= since)

@@ -1,4 +1,4 @@
-"""Decoders for messages that most programs never get."""
+"""``LateDecoder``, which saves startup time for the types of messages that most programs never receive."""
 
 from __future__ import annotations
 
@@ -23,5 +23,6 @@ class LateDecoder(Generic[T]):
         self.decode: Callable[[bytes | memoryview | msgspec.Raw], T] = self._decode_first
 
     def _decode_first(self, data: bytes | memoryview | msgspec.Raw) -> T:
+        """Build the decoder, and let it replace this method as ``self.decode`` for all later calls."""
         self.decode = msgspec.msgpack.Decoder(self._kind, dec_hook=self._hook).decode
         return self.decode(data)

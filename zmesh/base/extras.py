@@ -5,7 +5,7 @@ import shlex
 import sys
 from typing import Final
 
-# The same as in pyproject.toml, which is not installed with the package. A test compares the two.
+# This table repeats the extras of pyproject.toml, which is not installed with the package. A test compares the two.
 EXTRAS: Final = {
     "discovery": ("aiohttp>=3.14", "dnspython>=2.7"),
     "documents": ("pycrdt>=0.12",),

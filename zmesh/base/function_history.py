@@ -266,6 +266,7 @@ class HistoryTotals:
         first = now_minute - KEPT_MINUTES + 1
         empty = _MinuteTotal()
         totals = [minutes.get(minute, empty) for minute in range(first, now_minute + 1)]
+        # A job queue keeps its length through minutes without a record, so the last known length is carried forward.
         earlier = [minute for minute in minutes if minute < first]
         carried = minutes[max(earlier)].queue_last if earlier else 0
         queued = []

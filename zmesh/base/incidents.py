@@ -407,9 +407,10 @@ class IncidentLog:
     Call ``report`` for a single event. For an ongoing fault, call ``begin`` and later ``end``. Only ``problems`` and
     ``counts`` are thread-safe.
 
-    Some faults are inferred from lateness alone, such as a blocked port. A node that lacks CPU time or descriptors
-    looks the same, so their callers also pass the ``symptom`` that they have observed. While ``lateness_cause`` knows
-    of such a shortage, the incident has the shortage's kind, and names it instead of the suspected fault.
+    Some faults, such as a blocked port, are only inferred from late answers. But a node that lacks CPU time or file
+    descriptors answers late too. Code that reports such a fault therefore also passes the ``symptom`` that it has
+    observed. If ``lateness_cause`` knows of a shortage, the incident reports that shortage instead of the suspected
+    fault.
     """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
@@ -456,6 +457,7 @@ class IncidentLog:
                 self.end(kind, source=source)
             if shown != kind and (source in lasting or len(lasting) < MAX_SOURCES):
                 self._explained[kind, source] = suspected, symptom
+        # A count of 0 marks a fault that is listed, but has not been reported because it was quiet.
         if source in lasting and (is_quiet or lasting[source].count):
             lasting[source] = replace(lasting[source], reason=reason)
         elif source in lasting or len(lasting) < MAX_SOURCES:

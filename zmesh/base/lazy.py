@@ -44,7 +44,10 @@ else:
 
 
 def load(name: str) -> ModuleType:
-    """Import a large module with the garbage collector off, which would take a seventh of the time and find little."""
+    """Import a large module with the garbage collector off.
+
+    Collections would take a seventh of the import's time, and find little garbage.
+    """
     with _loading:
         return _without_collector(name)
 
@@ -99,9 +102,13 @@ def _without_collector(name: str) -> ModuleType:
 
 # -- forks -------------------------------------------------------------------------------------------------------------
 
-# Two modules of the standard library take a lock before a fork, and release it afterwards. Python calls the latest hook
-# first, so the hook of a module that is not imported yet will run before ours. If that module is imported while the
-# fork waits, only its release will run. Both locks are private, so a fork skips one that a new Python lacks.
+# ``logging`` and ``concurrent.futures.thread`` each have fork hooks that take a lock before a fork, and release it
+# afterwards. These flags say whether each module is imported later than this one, which has two consequences:
+#
+# - Python calls the latest hook first, so the module's lock is already held when our hook runs.
+# - If the module is imported while our hook waits, only its release will run, so our hook must take the lock for it.
+#
+# Both locks are private, so a fork skips one that a new Python lacks.
 _IS_LOGGING_LATER: Final = "logging" not in sys.modules
 _IS_EXECUTOR_LATER: Final = "concurrent.futures.thread" not in sys.modules
 _held_during_fork: Final = ExitStack()
@@ -119,7 +126,10 @@ def _wait_for_imports() -> None:
 
 
 def _lock_imports(*, is_overdue: bool) -> bool:
-    """Take the locks in the order in which an import does. Returns False, and holds none, if the fork must wait."""
+    """Try to take the locks that keep other threads from importing, in the order in which an import takes them.
+
+    Returns False, and holds no lock, if the fork must wait longer. With ``is_overdue``, it always returns True.
+    """
     if _IS_LOGGING_LATER:
         # An import needs this lock to create a logger, and so does the rest of the import of ``logging`` itself. Each
         # try releases it, because a module is briefly missing from ``sys.modules`` at the end of its import.

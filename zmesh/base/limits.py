@@ -1,4 +1,10 @@
-"""Limits of the data plane, each with its reason. Both ends enforce them; a change needs a new wire version."""
+"""The size limits of messages between nodes, each with its reason.
+
+A *record* is one message, request or reply, and a *frame* is a batch of records that are sent together. *Credit* is the
+number of bytes that a sender may send before the receiver allows more.
+
+Both ends of a link enforce the limits, so a change needs a new wire version.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +15,13 @@ MIB: Final = 1024 * KIB
 
 WIRE_VERSION: Final = 1
 
-# A frame is sent when it reaches this size: 800 small messages, under 1 ms of the receiver's loop. A link lets its
-# frames grow in a burst of larger messages.
+# A frame is sent when it reaches this size. That is about 800 small messages, which take the receiver's event loop less
+# than 1 ms. During a burst of larger messages, a link lets its frames grow beyond this size.
 FRAME_BYTES: Final = 64 * KIB
 
-# Answers are sent after this many, so that requester and responder work in parallel instead of alternating. With 1,000
-# requests in flight, 128 answers per frame gave 85 % of this throughput, 64 gave 60 %, full frames of 64 KiB 85 %.
+# A frame is also sent when it has this many answers, so that requester and responder work in parallel instead of
+# alternating. With 1,000 requests in flight, other sizes were slower: 128 answers per frame gave 85 % of the
+# throughput, 64 gave 60 %, and full frames of 64 KiB gave 85 %.
 ANSWERS_IN_FRAME: Final = 256
 
 # A payload up to this size is copied into its frame. A larger one is sent as its own part, which saves two copies.
@@ -23,7 +30,8 @@ INLINE_BYTES: Final = 16 * KIB
 # A longer payload is split into chunks of this size, so that other messages can be sent in between.
 ATTACHMENT_BYTES: Final = MIB
 
-# The last or only chunk takes a small remainder with it. Arrays and blocks often have whole MiB, and then get a header.
+# The last or only chunk may be slightly larger. A payload is often an array of whole MiB plus a small header, and would
+# otherwise need a tiny extra chunk.
 LAST_CHUNK_BYTES: Final = ATTACHMENT_BYTES + INLINE_BYTES
 
 # This value of ZMQ_MAXMSGSIZE has room for a chunk, or for a frame that its last payload has overfilled.
@@ -60,9 +68,10 @@ MAX_NUMBER: Final = (1 << 63) - 1
 MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
 
 
-# Only members may send this much. It suffices for a view of 16,384 members with certificates of 1 KiB each.
+# A membership message, which only members may send, has room for 16,384 members with certificates of 1 KiB each.
 MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024
-# Strangers may send this much. It suffices for a certificate chain of 4 KiB and 16 hosts, with room to grow.
+# A handshake may come from anybody, so its limit is small. It fits a 4 KiB certificate chain and 16 hosts, with room to
+# grow.
 MAX_INTRODUCTION_BYTES: Final = 16 * 1024
 
 

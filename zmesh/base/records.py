@@ -298,6 +298,7 @@ class Contact(Struct, array_like=True, frozen=True):
 
 # A contact encodes relays and further addresses as hosts, so that earlier versions verify and forward them. Those
 # versions take them for host names. A name with ".." is invalid, so dialling it fails without a DNS query.
+# The forms are ``via..SERIAL.OFFSET.RELAY`` for a relay, and ``at..PORT.HOST`` for a further address.
 _VIA: Final = re.compile(r"via\.\.(?P<serial>[0-9]{1,19})\.(?P<offset>[0-9])\.(?P<relay>.+)")
 _AT: Final = re.compile(r"at\.\.(?P<port>[0-9]{1,5})\.(?P<host>.+)")
 
@@ -405,7 +406,7 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
 
     @cached_property
     def token(self) -> int:
-        """This statement's part of a view's digest."""
+        """A hash that identifies this statement. The tokens of all members make up the digest of a membership view."""
         text = f"{self.node_id}\0{self.incarnation}\0{self.life}\0{self.version}".encode()
         return int.from_bytes(hashlib.blake2b(text, digest_size=TOKEN_BYTES).digest(), "big")
 

@@ -244,8 +244,8 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     """Jobs that have failed on this node, after all their retries."""
 
 
-# A superseded message is dropped at its receiver's request, and is no sign of a fault. A subscriber that seems to lag
-# may have been killed, and otherwise counts what it misses.
+# These counters of lost messages indicate a fault. Two are left out. A superseded message is dropped at its receiver's
+# request. A subscriber that seems to lag may have been killed, and otherwise counts its missed messages itself.
 FAULTY_LOSSES: Final = tuple(
     name
     for name in Statistics.__struct_fields__

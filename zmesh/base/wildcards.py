@@ -2,7 +2,9 @@
 
 A name consists of tokens separated by dots. Patterns work as in NATS subjects: ``*`` matches exactly one token, ``>``
 is the last token of its pattern and matches one or more. A token that merely contains one of these characters is an
-ordinary token here. Users cannot create one (``zmesh.messaging.validation``), as they would mean it as a pattern.
+ordinary token here. ``zmesh.messaging.validation`` refuses such a token from users, who would mean it as a wildcard.
+
+For example, ``sensors.*.temp`` matches ``sensors.hall.temp``, and ``sensors.>`` matches every name below ``sensors``.
 """
 
 from __future__ import annotations
@@ -80,7 +82,11 @@ def matches(pattern: str, name: str) -> bool:
 
 
 class _TrieNode(Struct, Generic[Named]):
-    """The state after one token: values of patterns that end here or with ``>``, and the possible next tokens."""
+    """The place in the trie that a sequence of tokens leads to.
+
+    ``ends`` has the values of the patterns that end here, and ``rests`` those of the patterns that continue with ``>``.
+    ``branches`` has the next trie node for each token. The first two are dicts that serve as ordered sets.
+    """
 
     ends: dict[Named, None] = field(default_factory=dict)
     rests: dict[Named, None] = field(default_factory=dict)
@@ -94,9 +100,9 @@ class _TrieNode(Struct, Generic[Named]):
 class WildcardIndex(Generic[Named]):
     """Finds the values whose patterns match a name, in time that depends only on the tokens of the name.
 
-    It is a trie of tokens. A name of n tokens visits at most 2^n nodes (each token and ``*``), and never more than
-    there are patterns. A pattern without wildcards stays out of the trie: it is the most common kind, and each node
-    indexes the subscriptions of all members.
+    The index is a trie of tokens. A name of n tokens visits at most 2^n trie nodes (each token and ``*``), and never
+    more than there are patterns. A pattern without wildcards is stored only in the dict ``patterns``. That keeps the
+    trie small: such patterns are the most common, and every mesh node indexes the subscriptions of all members.
     """
 
     __slots__ = ("_root", "patterns")
@@ -166,5 +172,5 @@ class WildcardIndex(Generic[Named]):
 
 
 def _keys(token: str) -> tuple[str, ...]:
-    """The keys of the next trie nodes. The token ``*`` in a name, which nobody can publish to, is one key only."""
+    """The branches to follow for a token: its own, and ``*``. If the token is itself ``*``, that is one branch."""
     return (token,) if token == ONE else (token, ONE)

@@ -1,4 +1,4 @@
-"""The backend of the remotes of an ``AsyncClient``."""
+"""``AttachedCalls``, which makes the calls of the proxies that ``AsyncClient.remote`` returns."""
 
 from __future__ import annotations
 

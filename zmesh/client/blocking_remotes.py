@@ -1,4 +1,7 @@
-"""The remotes of a ``BlockingClient``. They pack arguments and read iterables in the caller's thread."""
+"""The *remotes* of a ``BlockingClient``: the proxies that its ``remote`` method returns, and their job handles.
+
+A remote serializes arguments, and reads the iterables of ``map``, in the caller's thread.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-SLOW_ROW_S: Final = 0.01  # after an iterable has taken this long, ``map`` yields all that is ready before it asks again
+# If its iterables take this long for one row, ``map`` yields all results that are ready before it reads the next row.
+SLOW_ROW_S: Final = 0.01
 
 
 class BaseBlockingRemote(FunctionProxy):
@@ -47,14 +51,17 @@ class BaseBlockingRemote(FunctionProxy):
         self._target = target
         self._options = options
         self._stub = stub
-        self._info: FunctionInfo | None = None  # of a function that is known by its name alone
+        # If the function is known only by its name, this caches the description that the mesh has given.
+        self._info: FunctionInfo | None = None
 
     def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Serialize the arguments. Without a local signature, ask the mesh for the names of positional ones."""
         callee = self._stub.callee
         if callee.signature is not None:
             return callee.pack(args, kwargs, ())
         needs_info = callee.may_need_class_names(args, kwargs)
-        if not args:  # a job can be spawned without a worker, so this does not wait for one
+        # Keyword arguments need no names, so do not wait for a worker: a job can be spawned without one.
+        if not args:
             return callee.pack(args, kwargs, (), self._described(Op.FUNCTIONS) if needs_info else None)
         info = self._described()
         if info is not None:
@@ -111,10 +118,12 @@ class BaseBlockingRemote(FunctionProxy):
         return self._results(zip(*columns, strict=False), fixed)
 
     def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
+        """Make one call for each row, with at most ``ahead`` calls in progress, and yield the results in order."""
         stub = self._stub
         ahead = min(stub.options.ahead or MAP_AHEAD, MAX_OPEN_REQUESTS)
         requests = RequestQueue(self._client, stub.on_progress)
-        failure: Exception | None = None  # of an iterable or an argument: it is raised after the results before it
+        # An error of an iterable or an argument is raised only after the results of the earlier rows.
+        failure: Exception | None = None
         try:
             while True:
                 asked_at = time.monotonic()
@@ -129,7 +138,9 @@ class BaseBlockingRemote(FunctionProxy):
                     break
                 while requests.pending and (len(requests.pending) >= ahead or requests.is_first_ready()):
                     yield stub.read_mapped(self._wait(requests.take_first))
-                    if not is_slow:  # a call for each result keeps the workers busy while the reader is
+                    # Start a new call after each result, so that the workers stay busy while the reader handles
+                    # results.
+                    if not is_slow:
                         break
             while requests.pending:
                 yield stub.read_mapped(self._wait(requests.take_first))

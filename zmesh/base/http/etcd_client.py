@@ -99,7 +99,8 @@ class EtcdClient:
     than once. The header ``hasleader`` makes a member without a leader fail at once, because another member may have
     one.
 
-    A large request is not repeated while its member answers small ones, nor a response while its bytes arrive.
+    Large transfers get more time. The timeout of a large request is extended while its member answers small ones, and
+    the timeout of a large response is extended while its bytes arrive.
     """
 
     def __init__(
@@ -175,6 +176,7 @@ class EtcdClient:
         is_queued = True
 
         def remaining_s() -> float:
+            """The time left. With a ``DefaultTimeout``, progress on this path moves the deadline."""
             nonlocal began_at
             progress_at = NEVER
             if isinstance(timeout_s, DefaultTimeout):
@@ -224,7 +226,7 @@ class EtcdClient:
                 rounds += 1
 
     async def ask_once(self, path: str, timeout_s: float) -> bytes:
-        """Get optional information from the present member; b"" on a failure, which does not count against it."""
+        """Ask the current member once, for optional information. A failure returns b"", and causes no failover."""
         endpoint = self.endpoint
         with suppress(aiohttp.ClientError, OSError, MemberUnavailable, NetworkError):
             async with asyncio.timeout(timeout_s):
@@ -252,6 +254,7 @@ class EtcdClient:
             )
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
+        """Make one attempt with one member. Raises ``MemberUnavailable`` if another member should be tried."""
         token = self.token
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -380,10 +383,10 @@ class EtcdClient:
         return await self.ask("/v3/lease/grant", LeaseGrantRequest(ceil(ttl_s)), LeaseGrantResponse, timeout_s)
 
     async def renew_leases(self, leases: Sequence[int], timeout_s: float) -> list[int]:
-        """Renew leases. Returns those that still exist: etcd has said of each of the others that it has ended.
+        """Renew leases, and return those that still exist. A lease is left out only if etcd says that it has ended.
 
-        Go's HTTP server drops the unread rest of a request once it begins to answer. So the requests are short, and
-        those leases are asked for again that an answer leaves out.
+        Go's HTTP server drops the unread rest of a request once it begins to answer. The leases are therefore sent in
+        small batches, and any lease that is missing from the answers is sent again on its own.
         """
         deadline = self._clock() + timeout_s
         ttls_s = dict[int, int]()

@@ -112,10 +112,11 @@ def ssl_error_behind(error: BaseException | None) -> ssl.SSLError | None:
 
 
 def tls_context(files: TlsFiles) -> ssl.SSLContext:
-    """Create a context. aiohttp's own would trust only the certificate authorities from the time of its import.
+    """Create a TLS context. aiohttp's default context would trust only the CAs that existed when it was imported.
 
-    From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'
-    own clients do not, and neither does this one. Signatures, periods and names are checked all the same.
+    From Python 3.13 on, a default context demands certificate extensions that a plain ``openssl req -x509`` leaves out.
+    The clients of etcd and Consul do not demand them, so that check is turned off. Signatures, validity periods and
+    host names are still checked.
     """
     for option, path in files.named().items():
         try:

@@ -1,7 +1,8 @@
 """Every use of asyncio's private names, of the names and local variables of its frames, and of bytecode.
 
-A new Python may change any of these. Replay would then take a wrong path without an error, so ``check_replay_support``
-refuses jobs. Without the other names, a stack is shorter, or a deadlock ends by a timeout.
+A new Python may change any of these. Some are needed to replay a job, and replay would silently go wrong without them,
+so ``check_replay_support`` refuses to run jobs if one is missing. The others are less critical: if one of them is
+missing, a reported stack is shorter, or a deadlock ends only by a timeout.
 
 The only other private names that zmesh reads in the standard library are two locks in ``base/lazy.py``, which cannot
 import this module because clients must not load asyncio. ``tests/project/test_interpreter.py`` lists all exceptions.
@@ -59,7 +60,10 @@ def check_replay_support(function: str) -> None:
 
 
 def _has_known_frames(name: str) -> bool:
-    """A library's replacement of the function counts, because it says nothing about this Python."""
+    """Whether ``asyncio.NAME`` is defined in one of the Python modules in which replay expects it.
+
+    A library's replacement of the function passes the check, because it says nothing about this version of Python.
+    """
     try:
         module = str(attrgetter(name)(asyncio).__module__)
     except AttributeError:
@@ -175,7 +179,7 @@ def object_waited_for(frame: FrameType) -> object:
 
 
 def handled_message(frame: FrameType) -> object:
-    """Return the message that a frame of zmesh is passing to a handler. Other frames give any object."""
+    """Return the frame's local variable ``message``. The caller must check whether that is an ``AgentMessage``."""
     return frame.f_locals.get("message")
 
 

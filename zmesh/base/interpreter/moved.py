@@ -1,7 +1,10 @@
-"""Where earlier releases defined public names. A pickle names that module, so it must still be found.
+"""Keeps the module names of earlier releases importable, so that old pickles can still be loaded.
 
-A former module is an empty one that looks names up where they are today. It is put into ``sys.modules``, because
-Python asks no finder for ``a.b`` once ``a`` has turned from a package into a file.
+A pickle names the module that defined each class, such as ``zmesh.model``. For each such *former module*, this file
+creates an empty module that looks its names up in their *home*, the module that has them today.
+
+The former modules are put directly into ``sys.modules``. An import hook would not work, because Python asks no finder
+for ``a.b`` once ``a`` has turned from a package into a file.
 """
 
 import sys
@@ -9,7 +12,8 @@ from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
 
-# By the module that has their names today: the former modules. Those below it are given by the rest of their name.
+# Each key is a home, and its value lists the former modules, separated by spaces. A name that does not begin with
+# "zmesh." is relative to the home: "audit" under "zmesh.security" means ``zmesh.security.audit``.
 FORMER_MODULES = {
     "zmesh": "agent blocking blocking.client blocking.remotes config coordinator.coordinator "
     "coordinator.dial_check coordinator.keyed_runner coordinator.pairing core core.life core.life.ledger "
@@ -42,8 +46,8 @@ FORMER_MODULES = {
 def former_names(module: str, home: str, only: str = "") -> Callable[[str], object]:
     """The ``__getattr__`` by which a module finds its former names in their new home.
 
-    A package that has taken the name of a former module lists them in ``only``: it is asked for its submodules too,
-    while their home is still being imported.
+    If a real package now has the name of a former module, it must list the former names in ``only``. Python also calls
+    its ``__getattr__`` to look for submodules, and may do so while ``home`` is still being imported.
     """
 
     def find(name: str) -> object:

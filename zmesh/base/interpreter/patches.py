@@ -36,8 +36,9 @@ def _replaced(owner: object, name: str, replacement: object) -> Iterator[None]:
 def stabilize_set_literals() -> None:
     """Make the modules that are compiled from now on behave as if they were loaded from ``__pycache__``.
 
-    The cache stores the members of a set literal sorted, and the order of insertion decides between colliding hashes.
-    Without this, the first worker after a deploy would see another order than all later ones, despite an equal seed.
+    The order of a set depends on the order of insertion if hashes collide. The bytecode cache stores the members of a
+    set literal sorted, and freshly compiled code does not. Without this patch, the first worker after a deployment
+    could iterate over such a set in a different order than all later workers, despite an equal hash seed.
     """
     compile_source = SourceFileLoader.source_to_code
 
@@ -100,7 +101,10 @@ def add_socket_methods(loop: object, watcher: object) -> None:
 
 
 def report_assignments(cls: Any, drafts: Mapping[int, Any]) -> None:
-    """Make an actor class report to ``drafts[id(instance)]``. No comparison can tell that a default was assigned."""
+    """Make an actor class add the name of each assigned attribute to ``drafts[id(instance)].assigned``.
+
+    Comparing the values before and after a call would miss an attribute that was assigned its default value.
+    """
     assign = cls.__setattr__
     if assign.__name__ == "assign_and_report":
         return
@@ -166,5 +170,8 @@ class PatchedLoop:
 
 
 def installed_hooks(loop: Any) -> object:
-    """Return the hooks of a patched loop, even if the program has set another task factory. Otherwise, any object."""
+    """Return the hooks of a patched loop, even if the program has set another task factory.
+
+    For a loop that is not patched, the result is its task factory, so the caller must check the type.
+    """
     return getattr(loop, "zmesh_hooks", loop.get_task_factory())

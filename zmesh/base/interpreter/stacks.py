@@ -25,6 +25,7 @@ MAX_RECORDED_FRAMES: Final = 20
 MAX_STACKS: Final = 5
 # An exception may have an attribute with this name, which holds frames that continue its traceback.
 INNER_FRAMES: Final = "__zmesh_inner_frames__"
+# Frames from these paths are *hidden*: they are left out of the tracebacks and stacks that a user sees.
 _HIDDEN_PATHS: Final = (
     f"{Path(__file__).parents[2]}{sep}",
     f"{Path(asyncio.__file__).parent}{sep}",
@@ -32,6 +33,7 @@ _HIDDEN_PATHS: Final = (
     contextlib.__file__,
     threading.__file__,
 )
+# These functions run a call in a thread, and have that call in a local variable named ``call``.
 _CALL_RUNNERS: Final = ("ThreadPool._run_calls", "run_call")
 
 # A source line consists of the file, the line number, the function, and the line's text.
@@ -110,7 +112,8 @@ def task_stack(task: asyncio.Task[Any]) -> Frames:
 
 def _executor_stack(work: Any) -> Frames:
     """The stack of the thread that runs this ``partial`` of a job's ``asyncio.to_thread``."""
-    # The thread runs a copy of the partial. Their function is the ``run`` method of a context of their own.
+    # The thread runs a copy of the partial, so compare their ``func``. It identifies the call, because it is the
+    # ``run`` method of a context that ``to_thread`` creates for each call.
     return next(call_stacks(lambda call: getattr(call, "func", None) is work.func), [])
 
 

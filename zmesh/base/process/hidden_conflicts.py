@@ -1,4 +1,4 @@
-"""Detects two conflicts that cause no error: a TCP port that is in use, and a routing id that is.
+"""Detects two conflicts that raise no error: two listeners on one TCP port, and two peers with one routing id.
 
 Servers set ``SO_REUSEADDR``, so that they can restart while old connections are in TIME_WAIT. On macOS, that option
 also lets one process bind ``127.0.0.1:PORT`` while another listens on ``*:PORT``, or the other way round. The more
@@ -63,11 +63,13 @@ def _accepts(address: str, port: int) -> bool:
 # -- routing ids -------------------------------------------------------------------------------------------------------
 
 ROUTING_ID_ADVICE: Final = "probably because another peer has the same routing id: set a unique one, or none"
-# In a handshake, a client sends its routing id more than it receives. With CURVE, it sends 266 more bytes, and a
-# message has over 100, which leaves a margin.
+# A plain handshake is symmetric, except that the client also sends its routing id. With CURVE, the client sends 266
+# more bytes. A connection whose surplus exceeds the id and this constant has therefore carried a message. The constant
+# can include a margin, because a CURVE message has over 100 bytes.
 CURVE_SURPLUS_BYTES: Final = 330
 USUAL_ID_BYTES: Final = 27  # The clients of ``zmesh.patterns`` choose ids of this length.
-# A large first message may still be in transit, unless fewer than this many bytes arrive within this time.
+# A large first message may still be in transit. So a connection counts as ignored only if fewer than ``IDLE_BYTES``
+# have arrived within ``IDLE_S``.
 IDLE_BYTES: Final = 1024
 IDLE_S: Final = 2.0
 
@@ -83,6 +85,7 @@ class IgnoredPeers:
     def __init__(self, *, uses_curve: bool) -> None:
         self._surplus_bytes = CURVE_SURPLUS_BYTES if uses_curve else 0
         self._longest_id_bytes = 0
+        # These connections have delivered no message yet. The value is None until more than a handshake has arrived.
         self._unheard: dict[int, _Reading | None] = {}
 
     def accepted(self, descriptor: int) -> None:

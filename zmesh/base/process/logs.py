@@ -17,10 +17,14 @@ _CALLERS: Final = frozenset(("zmesh", "asyncio", "uvloop", "concurrent", "contex
 
 
 def escape_logs() -> None:
-    """Let all loggers of zmesh escape their records. A filter does not see the records of its logger's children."""
+    """Make all loggers of zmesh escape their records.
+
+    Each logger needs the filter itself, because a filter does not see the records of its logger's children.
+    """
     for name in list(logging.root.manager.loggerDict):
         if name.partition(".")[0] == "zmesh":
-            logging.getLogger(name).addFilter(_escaped)  # once, however often this is called
+            # ``addFilter`` ignores a filter that the logger already has.
+            logging.getLogger(name).addFilter(_escaped)
 
 
 def from_user_code(trace: TracebackType | None) -> TracebackType | None:
@@ -31,11 +35,13 @@ def from_user_code(trace: TracebackType | None) -> TracebackType | None:
 
 
 def _escaped(record: logging.LogRecord) -> bool:
+    """A logging filter that changes the record in place, and never drops it."""
     message = record.getMessage()
     if not message.isprintable():
         record.msg = clean(message)
         record.args = ()
-    if record.exc_info and not record.exc_text:  # formatters use this text, if there is one
+    # Formatters use ``exc_text`` if it is set, instead of formatting the exception themselves.
+    if record.exc_info and not record.exc_text:
         kind, error, trace = record.exc_info
         if kind is not None and error is not None:
             record.exc_info = (kind, error, from_user_code(trace) or trace)

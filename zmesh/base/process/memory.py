@@ -10,14 +10,17 @@ from typing import Final
 
 from zmesh.base.system import trim_heap
 
-KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
+# ``keep_freed_memory`` frees a block of this size. glibc then keeps up to twice as much free memory.
+KEPT_BYTES: Final = 8 * 1024 * 1024
+# Free memory is returned to the system at most once in this interval.
 RETURN_S: Final = 60.0
-MAX_TIME_SHARE: Final = 0.001  # of the time: trimming a huge heap takes longer, so it is done less often
+# Returning memory may use at most this fraction of the time. A huge heap takes longer, so it is trimmed less often.
+MAX_TIME_SHARE: Final = 0.001
 
 
 @contextmanager
 def rare_collections(new_objects: int) -> Iterator[None]:
-    """Meanwhile, collect garbage only after at least so many objects were made and not freed."""
+    """Within the block, collect garbage only after the number of objects has grown by at least ``new_objects``."""
     before = gc.get_threshold()
     gc.set_threshold(max(before[0], new_objects), *before[1:])
     try:
@@ -32,7 +35,8 @@ def keep_freed_memory() -> None:
     Freeing one large block raises glibc's thresholds (mallopt(3), "dynamic mmap threshold"). Receiving a message of 64
     KiB then takes 112 us of CPU time instead of 128.
     """
-    bytes(KEPT_BYTES)  # by calloc, which touches no page
+    # Allocate a block and free it at once. That is cheap, because ``calloc`` touches none of its pages.
+    bytes(KEPT_BYTES)
 
 
 def return_freed_memory() -> float:

@@ -1,4 +1,4 @@
-"""``Tasks``: runs all background tasks, so that no failure goes unnoticed."""
+"""``Tasks``, which runs background tasks so that no failure goes unnoticed, and other helpers for asyncio tasks."""
 
 from __future__ import annotations
 
@@ -13,13 +13,18 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
 RESTARTS: Final = Backoff(0.1, 10.0)
-TIMER_RESOLUTION_S: Final = 0.001  # of uvloop
-HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so long
-# A node asks this many others at once, and keeps its connections to them. More nodes take turns (``QueryTurns``).
+# The timers of uvloop have this resolution.
+TIMER_RESOLUTION_S: Final = 0.001
+# The backoff of supervised work is reset once the work has run for this long.
+HEALTHY_S: Final = 60.0
+# Up to this many nodes are queried at once, and the connections to them stay open.
 MAX_QUERIED: Final = 32
+# If there are more nodes, ``QueryTurns`` lets only this many queries run at a time.
 QUERY_SLOTS: Final = 16
-QUERY_COOLDOWN_S: Final = 0.1  # long enough for the connection that a query has displaced to close
-SAMPLED_WHILE_SILENT: Final = 64  # one node in so many
+# A slot stays taken for this long after its query, so that the connection that the query has displaced can close.
+QUERY_COOLDOWN_S: Final = 0.1
+# After many timeouts in a row, ``query_each`` queries only one in this many nodes.
+SAMPLED_WHILE_SILENT: Final = 64
 NOT_ASKED: Final = f"not asked, because {MAX_QUERIED} nodes in a row did not answer"
 
 T = TypeVar("T")
@@ -107,7 +112,8 @@ class Tasks:
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents
-        self._running: dict[asyncio.Task[None], None] = {}  # in order, so that a simulation is repeatable
+        # A dict keeps the tasks in order, unlike a set, so that a simulation is repeatable.
+        self._running: dict[asyncio.Task[None], None] = {}
 
     def supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run ``work()`` until it returns or is cancelled. After a failure, restart it with exponential backoff."""
@@ -122,7 +128,7 @@ class Tasks:
         return task
 
     def caller(self, loop: asyncio.AbstractEventLoop, name: str) -> Callable[..., object]:
-        """``loop.call_soon_threadsafe`` for a thread that works for this part. What its calls raise is reported."""
+        """Return a function like ``loop.call_soon_threadsafe`` that reports its callbacks' errors as incidents."""
 
         def call(function: Callable[..., object], arguments: tuple[object, ...]) -> None:
             try:
@@ -185,7 +191,7 @@ class Tasks:
 
 @asynccontextmanager
 async def sliding_timeout(remaining_s: Callable[[], float]) -> AsyncIterator[None]:
-    """Like ``asyncio.timeout``, for a deadline that progress postpones: ``remaining_s`` is asked again at its end."""
+    """Like ``asyncio.timeout``, for a deadline that can move. When the time is up, ``remaining_s`` is called again."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 

@@ -1,7 +1,7 @@
-"""Blocking work beside the event loop, also while the program ends.
+"""Runs blocking work in threads, even while the interpreter is shutting down.
 
 Once the main thread has ended, Python closes all thread pools, and versions 3.12.0 to 3.12.2 refuse new threads too.
-Other threads and ``atexit`` functions still run then, and a node must be able to serve them and to leave.
+Other threads and ``atexit`` functions still run then. A node must be able to serve their calls, and to leave the mesh.
 """
 
 from __future__ import annotations
@@ -19,15 +19,21 @@ from weakref import WeakSet
 
 P = ParamSpec("P")
 T = TypeVar("T")
-POOL_THREADS: Final = 32  # as many as a pool of Python has at most
+# Python's default thread pool has at most this many threads too.
+POOL_THREADS: Final = 32
 
 
 async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """``asyncio.to_thread``, with a thread of its own if the pool is closed. Without any thread, it blocks the loop."""
+    """Like ``asyncio.to_thread``, but start a new thread if the pool is closed.
+
+    If no thread can be started either, the work runs on the event loop, and blocks it.
+    """
     context = contextvars.copy_context()
     claim = threading.Lock()
 
-    def once() -> Any:  # a pool that fails to start a thread has queued the work already
+    # A pool that fails to start a thread raises, but has already queued the work. ``claim`` ensures that the work runs
+    # only once: in the pool, or in the fallback below.
+    def once() -> Any:
         return context.run(work, *args, **kwargs) if claim.acquire(blocking=False) else None
 
     result: asyncio.Future[T]
@@ -41,7 +47,7 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
 
 
 def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
-    """Start work on a daemon thread. If there can be no new thread, it is done when this returns."""
+    """Start work on a daemon thread. If no thread can be started, do the work in this thread before returning."""
     result: Future[T] = Future()
     try:
         threading.Thread(target=_fulfil, args=(result, work), name=name, daemon=True).start()
@@ -61,7 +67,8 @@ def _fulfil(result: Future[T], work: Callable[[], T]) -> None:
 def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
     """Give a background loop a pool that Python neither closes nor waits for when the main thread ends."""
     try:
-        from concurrent.futures import ThreadPoolExecutor  # asyncio takes no other class
+        # asyncio accepts only this class and its subclasses as a default executor.
+        from concurrent.futures import ThreadPoolExecutor
     except RuntimeError:  # the main thread has ended, and ``in_thread`` does without a pool
         return
     calls: deque[Callable[[], None]] = deque()
@@ -73,6 +80,7 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
                 while True:
                     calls.popleft()()
             slots.release()
+            # A call may have been queued just before the release, when ``submit`` found no free slot.
             if not (calls and slots.acquire(blocking=False)):
                 return
 
@@ -97,7 +105,10 @@ async def look_up(host: str, port: int | None, **options: int) -> Sequence[tuple
 
 @contextlib.contextmanager
 def new_runner(make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> Iterator[asyncio.Runner]:
-    """An ``asyncio.Runner``. Its last step starts a thread that waits for the pool, and is left out if that fails."""
+    """Provide an ``asyncio.Runner`` that can be closed during interpreter shutdown.
+
+    Closing a runner starts a thread that waits for the loop's pool. A failure to start that thread is ignored.
+    """
     runner = asyncio.Runner(loop_factory=make_loop)
     try:
         yield runner
@@ -107,18 +118,20 @@ def new_runner(make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None)
 
 
 class Cancellable(Protocol):
-    """The part of a future by which a thread follows its call."""
+    """The methods of a future that a thread uses to learn whether its call was cancelled."""
 
     def cancelled(self) -> bool: ...
 
     def get_loop(self) -> asyncio.AbstractEventLoop: ...
 
 
-# Within a plain function: the network that serves it, and what is cancelled with its call.
+# A served function that is a plain ``def`` runs in a thread. In that thread, this variable holds the network that
+# serves the function, and the future that is cancelled if the call is.
 SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = contextvars.ContextVar(
     "zmesh_served", default=None
 )
-_already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
+# ``check_cancelled`` has already raised for these futures.
+_already_raised: Final[WeakSet[Cancellable]] = WeakSet()
 
 
 def check_cancelled() -> None:

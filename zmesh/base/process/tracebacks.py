@@ -1,4 +1,4 @@
-"""Prepares the tracebacks and texts of exceptions for their readers, and then frees what their frames hold."""
+"""Helpers for exceptions: tell the user's frames from zmesh's, shorten tracebacks, and free their local variables."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from types import FrameType, TracebackType
 from typing import Final
 
 OMISSION: Final = "\n[... truncated ...]\n"
-# modules that do not belong to the user's program
+# ``own_lines`` removes the frames of these modules, which do not belong to the user's program.
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
 _STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
 _OWN_FILES: Final = (
@@ -45,7 +45,8 @@ def own_lines(trace: TracebackType | None) -> TracebackType | None:
         if not trace.tb_frame.f_globals.get("__name__", "").startswith(LIBRARIES):
             own.append(trace)
         trace = trace.tb_next
-    for frame, following in zip(own, [*own[1:], None], strict=False):  # the list is empty for zmesh's own programs
+    # Link the remaining entries to each other. In zmesh's own programs there are none, so the zip cannot be strict.
+    for frame, following in zip(own, [*own[1:], None], strict=False):
         frame.tb_next = following
     return own[0] if own else None
 
@@ -67,8 +68,9 @@ def causes_of(error: BaseException | None) -> Iterator[BaseException]:
 def release_locals(error: BaseException | None) -> None:
     """Free the local variables of the finished calls that an error and its causes have passed through.
 
-    A frame often refers to its own exception, and a log record may do so too. Large variables would then stay until the
-    cycle collector runs, or longer. Call this after logging, because error trackers read them. Tracebacks stay intact.
+    A frame often refers to its own exception, and a log record may do so too. Large variables would then stay alive
+    until the cycle collector runs, or longer. Call this after logging the error, because error trackers read the
+    variables. The tracebacks can still be printed afterwards.
     """
     cleared = set()
     for cause in causes_of(error):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# These two files are in the mesh's directory.
+# These two files are in the mesh's directory. The *mark* is the file that says that the other files are encrypted.
 MARK: Final = "encryption.json"
 KEY: Final = "storage.key"
 KEY_VARIABLE: Final = "ZMESH_STORAGE_KEY_FILE"
@@ -115,7 +115,8 @@ def check_mark(directory: Path) -> None:
 def encrypted_line(directory: Path) -> bytes:
     """Return the first line of the mesh's latest audit log if it is encrypted, or else empty bytes.
 
-    A journal would show that too, but opening one could release this process's lock on it.
+    The line shows that the mesh's files are encrypted. A journal would show that too, but opening one could release
+    this process's lock on it.
     """
     for path in sorted(directory.glob("audit/*.jsonl"))[-1:]:
         with suppress(OSError), path.open("rb") as file:

@@ -1,11 +1,13 @@
 """``Journal``: an SQLite file with one writing thread, which commits many tasks at once.
 
-An fsync costs as much as thousands of rows. So all tasks that are submitted during an fsync share the next transaction
-(group commit), while a single task is committed at once. Each statement costs the thread the interpreter's lock, so
-there are as few as possible: consecutive tasks that store rows in the same table are executed as one, and a single task
-that writes with one statement needs no BEGIN and COMMIT. If a task fails, the group begins again with a savepoint for
-each task, so that a failure undoes only that task's own writes. Tasks whose result is not urgent, such as deleting
-handled messages, are delayed briefly to share the fsync of the next task.
+A *task* is one piece of work on the file. An fsync costs as much as thousands of rows, so all tasks that are submitted
+during an fsync share the next transaction (group commit). A single task is committed at once. Tasks whose result is not
+urgent, such as deleting handled messages, are delayed briefly to share the fsync of the next task.
+
+After each SQL statement, the thread must wait to get the GIL back, so it uses as few statements as possible.
+Consecutive tasks that store rows in the same table are executed as one. A single task that writes with one statement
+needs no BEGIN and COMMIT. Savepoints are used only if a task fails: the group is then repeated with a savepoint for
+each task, so that a failure undoes only that task's own writes.
 
 After a time without writes, the thread returns the file's free pages to the disk.
 
@@ -46,7 +48,9 @@ Item = TypeVar("Item")
 Row = tuple[int, bytes, bytes]
 # This callback gets the task's result, or the error because of which nothing of the task was stored.
 Done = Callable[[T | None, Exception | None], None]
+# This callback gets only the task's error, or None. Unlike ``Done``, it always runs on the journal's thread.
 Settled = Callable[[Exception | None], None]
+# A *sink* is a function that inserts rows into one table.
 Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
 
 # A group has a limited size, so that the first of many tasks need not wait for all of them.
@@ -173,12 +177,16 @@ class Journal:
     ) -> None:
         """Like ``submit``, for ``work`` that deletes items and returns their number.
 
-        On a full disk it gets a few at a time, each in a transaction, since the log needs room for all changed pages.
+        On a full disk, ``work`` is called with a few items at a time, each time in a separate transaction, because the
+        write-ahead log needs room for all pages that a transaction changes.
         """
         self._put(RemovalTask(work, items, done, may_wait=may_wait))
 
     def claim(self, size: int, *, may_use_headroom: bool = False) -> None:
-        """Call this in a task before it adds so many bytes. It ends the task if no reserve would be left."""
+        """Call this in a task before it adds ``size`` bytes. Raises SQLite's "disk full" error if there is no room.
+
+        The headroom is the disk space that normally stays free for the node's other files (``reserve.py``).
+        """
         self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
 
     def _claim(self, size: int, *, may_use_headroom: bool) -> None:
@@ -229,7 +237,8 @@ class Journal:
     def scrub(self, done: Done[None], *, rewrites: bool) -> None:
         """Remove the remains of deleted rows from the file and its log, after all earlier tasks.
 
-        From the first call on, deleting overwrites. What was deleted before only goes if this ``rewrites`` the file.
+        From the first call on, SQLite overwrites the rows that it deletes. Rows that were deleted before that call are
+        erased only with ``rewrites``, which rewrites the whole file.
         """
         self.submit(_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
 
@@ -340,7 +349,7 @@ class Journal:
                 self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
 
     def copy(self, copy: JournalCopy) -> Exception | None:
-        """Copy the file step by step, and commit tasks between the steps. The last step waits until it is due.
+        """Copy the file step by step, and commit tasks between the steps. The last step waits for ``copy.finish``.
 
         The same connection does both, so SQLite puts those commits into the copy too.
         """
@@ -359,6 +368,7 @@ class Journal:
             if left < min_left and may_commit() and not self.queue.empty():
                 min_left = left
                 self._step()
+            # Only the last step is left. Keep committing tasks until ``finish`` is called.
             while may_commit() and self._page_count() - (total - left) <= COPIED_PAGES:
                 copy.ready.set()
                 self._step()
@@ -432,7 +442,7 @@ class Journal:
         self.report_results(group)
 
     def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
-        """Halve the parts until they fit. What was deleted stays so, even if the rest fails."""
+        """Delete a task's items in parts, halving the size until a part fits. A failure undoes no earlier part."""
         removed = 0
         start = 0
         count = len(removal.items) // 2
@@ -591,9 +601,10 @@ class Journal:
 
 
 class JournalCopy:
-    """A copy that follows its journal's commits until ``finish``. From then until ``release`` nothing is committed.
+    """A copy of a journal that is made while the journal keeps committing. Any thread may use this object.
 
-    So copies of several journals show one moment if all are whole before the first is released. Any thread may use it.
+    The copy includes all commits until ``finish``. The journal then commits nothing until ``release``. To copy several
+    journals as of one moment, finish all the copies and wait until they are whole, before releasing the first.
     """
 
     def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:

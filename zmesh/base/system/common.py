@@ -42,7 +42,8 @@ class SelectorPoll:
             self._selector.register(descriptor, wanted)
 
     def unregister(self, descriptor: int) -> None:
-        with suppress(KeyError):  # it was watched for nothing
+        # A descriptor that was registered without any events is not in the selector.
+        with suppress(KeyError):
             self._selector.unregister(descriptor)
 
     def poll(self, timeout_s: float, max_events: int) -> list[tuple[int, int]]:
@@ -65,7 +66,10 @@ class SelectorPoll:
 
 
 def set_option(connection: Any, level: int, option: int | None, value: int) -> None:
-    """macOS refuses all options once the peer has reset the connection. The next read or write reports that."""
+    """Set a socket option, and ignore failures. ``option`` is None if this system does not have it.
+
+    macOS refuses all options once the peer has reset the connection. The next read or write reports that reset.
+    """
     if option is not None:
         with suppress(OSError):
             connection.setsockopt(level, option, value)
@@ -99,7 +103,8 @@ class TcpCounters(NamedTuple):
 
 # -- files -------------------------------------------------------------------------------------------------------------
 
-# For each connection to SQLite that writes, beside ``synchronous``. It changes nothing where fsync is a full sync.
+# Each SQLite connection that writes needs this pragma in addition to ``synchronous``, because the fsync of macOS leaves
+# data in the drive's cache. The pragma changes nothing where fsync is a full sync.
 SQLITE_FULL_SYNC: Final = "PRAGMA fullfsync = ON"
 
 

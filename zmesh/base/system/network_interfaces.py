@@ -20,16 +20,19 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.system import interface_change_socket
 
 POLL_INTERVAL_S: Final = 1.0
-SCUTIL_TIMEOUT_S: Final = 5.0  # it normally answers within milliseconds
-# By family: the offset and the length of the address within its ``struct sockaddr``.
+# The macOS command ``scutil`` normally answers within milliseconds.
+SCUTIL_TIMEOUT_S: Final = 5.0
+# This table gives the offset and the length of the address within a ``struct sockaddr``, for each address family.
 ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-# flags of an interface, equal on Linux and macOS
+# These flags of an interface have the same values on Linux and macOS.
 BROADCAST = 0x2
 LOOPBACK = 0x8
 POINT_TO_POINT = 0x10
 RUNNING = 0x40
-LINK_ADDRESS_BYTES: Final = 18  # of a ``struct sockaddr`` of the link layer: its index, and the card's address
-OF_APPLE_DEVICES: Final = ("awdl", "llw", "anpi")  # interfaces of a Mac for AirDrop and for its own chips
+# This many bytes of a link-layer ``struct sockaddr`` include the interface's index and its hardware address.
+LINK_ADDRESS_BYTES: Final = 18
+# A Mac uses interfaces with these prefixes for AirDrop and for its own chips.
+OF_APPLE_DEVICES: Final = ("awdl", "llw", "anpi")
 
 
 class _InterfaceEntry(ctypes.Structure):
@@ -44,7 +47,10 @@ class _InterfaceEntry(ctypes.Structure):
 
 
 def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
-    """Each entry that has an address, after its family. It is valid until the next one. Raises ``OSError``."""
+    """Yield ``(address family, entry)`` for each entry that has an address. Raises ``OSError``.
+
+    Do not keep an entry: it points into memory that is freed when the iteration ends.
+    """
     library = ctypes.CDLL(None, use_errno=True)
     first = ctypes.c_void_p()
     if library.getifaddrs(ctypes.byref(first)):
@@ -61,18 +67,27 @@ def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
 
 
 def family_of(beginning: bytes) -> int:
-    """From the first two bytes of a ``struct sockaddr``. On Linux both are the family; macOS has a length before it."""
+    """Read the address family from the first two bytes of a ``struct sockaddr``.
+
+    On Linux, the family takes both bytes. On macOS, the first byte is a length, and the second is the family.
+    """
     return beginning[1] or beginning[0]
 
 
 def is_useful(host: str, interface: str, flags: int) -> bool:
-    """A Mac has a dozen link-local addresses at which no machine can reach it. They would crowd out the others."""
+    """False for a link-local address at which no other machine can reach this one.
+
+    A Mac has a dozen such addresses, which would crowd out the useful ones.
+    """
     leads_nowhere = flags & (LOOPBACK | POINT_TO_POINT) or interface.startswith(OF_APPLE_DEVICES)
     return not (leads_nowhere and host.startswith("fe80:"))
 
 
 def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
-    """Each IP address with the name of its interface. Those of one interface stand together. Raises ``OSError``."""
+    """List ``(IP address, interface name)`` pairs, grouped by interface. Raises ``OSError``.
+
+    With ``are_connected``, only the interfaces that are running are included.
+    """
     if sys.platform == "win32":
         from zmesh.base.system.windows.adapters import adapter_addresses
 
@@ -133,12 +148,13 @@ class InterfaceChanges:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def take(self) -> bool:
-        """Whether there was a notice since the last call."""
+        """Discard the waiting notifications, and return whether there were any since the last call."""
         changed = False
         try:
             while self._socket is not None and self._socket.recv(1):  # the rest of each notice is dropped
                 changed = True
-        except OSError as error:  # all are read, or too many have come
+        except OSError as error:
+            # Either no notification is left, or ENOBUFS says that too many have arrived and some were dropped.
             return changed or error.errno == errno.ENOBUFS
         return changed
 

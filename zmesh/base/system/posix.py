@@ -93,7 +93,8 @@ def wait_for_input(descriptors: Sequence[int]) -> list[int]:
 def has_hung_up(descriptor: int) -> bool:
     """Whether the peer has closed the connection, even if there is unread data."""
     poll = select.poll()
-    poll.register(descriptor, getattr(select, "POLLRDHUP", select.POLLHUP))  # macOS reports the end as the latter
+    # macOS has no POLLRDHUP, and reports a closed connection as POLLHUP.
+    poll.register(descriptor, getattr(select, "POLLRDHUP", select.POLLHUP))
     return bool(poll.poll(0))
 
 
@@ -154,7 +155,8 @@ def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
 # ``struct tcp_info`` in linux/tcp.h: retransmits, probes, unacked, last_data_recv, last_ack_recv, bytes_acked,
 # bytes_received and notsent_bytes (Linux 4.6).
 _TCP_INFO: Final = struct.Struct("=2xBB20xI24xII60xQQ8xI")
-# A peer with a full window is probed rarely, so its last answer can be old. One probe may be lost, and one on its way.
+# A peer counts as silent only after this many unanswered attempts, because one may be lost and one still on its way.
+# The age of its last answer is not enough, because a peer with a full window is probed rarely.
 _UNANSWERED_ATTEMPTS: Final = 3
 _TCP_RTO_MAX_MS: Final = 44  # linux/tcp.h
 # ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
@@ -192,12 +194,14 @@ def limit_probe_interval(connection: socket.socket, interval_s: float) -> None:
 # -- Unix sockets ------------------------------------------------------------------------------------------------------
 
 HAS_UNIX_SOCKETS: Final[bool] = True
-_UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
-# sys/un.h
+# ``struct ucred`` has a pid, a uid and a gid. The last two are unsigned, and some directory services use all 32 bits.
+_UCRED: Final = struct.Struct("iII")
+# These two constants come from sys/un.h.
 _MACOS_SOL_LOCAL = 0
 _MACOS_LOCAL_PEERPID = 2
 MAX_SOCKET_PATH_BYTES: Final = 103  # This is the limit of macOS. Linux allows 107.
-_SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
+# A user's own temporary directory on macOS would take 49 bytes of a socket's path.
+_SHORT_DIRECTORY: Final = "/tmp"
 
 
 def has_abstract_sockets() -> bool:
@@ -211,7 +215,7 @@ def abstract_address(name: str) -> str:
 
 
 def packet_socket() -> socket.socket:
-    """A non-blocking Unix socket that keeps the limits of packets. See ``has_abstract_sockets``."""
+    """A non-blocking Unix socket that preserves message boundaries. See ``has_abstract_sockets``."""
     made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     made.setblocking(False)
     return made
@@ -227,7 +231,8 @@ class PeerProcess(NamedTuple):
     def of(cls, connection: Any) -> PeerProcess:
         """``connection`` is a socket, or asyncio's wrapper of one.
 
-        If the system names no peers, all sockets are at a ``socket_path``, which no other user can reach.
+        If the system cannot identify peers, this user is assumed. That is safe, because ``socket_path`` then allows
+        sockets only in directories that no other user can reach.
         """
         if hasattr(socket, "SO_PEERCRED"):
             pid, uid, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
@@ -440,7 +445,8 @@ def _lock_temporary_file(name: str, held: ExitStack) -> None:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     held.callback(os.close, descriptor)
     lock_file(descriptor)
-    if not os.fstat(descriptor).st_nlink:  # its last holder has removed it, and a third may hold a new one
+    # The previous holder may have removed the file after we opened it, and a third process may have locked a new one.
+    if not os.fstat(descriptor).st_nlink:
         raise BlockingIOError(errno.EAGAIN, "another process now holds the lock")
     held.callback(path.unlink, missing_ok=True)
 
@@ -637,6 +643,7 @@ def is_forked() -> bool:
     return state.is_forked if state is not None else os.getpid() != _IMPORTED_IN
 
 
+# A process counts as out of files if it has at most this many descriptors left.
 _FILES_FOR_A_COMMAND: Final = 8
 
 
@@ -768,7 +775,10 @@ def open_descriptors() -> list[int]:
 
 
 def socket_at(descriptor: int) -> socket.socket:
-    """A socket object that owns this descriptor. Where Python can, it keeps the mode in spite of a default timeout."""
+    """Wrap a descriptor in a socket object that owns it.
+
+    Where Python allows it, the descriptor keeps its blocking mode, even if ``socket.setdefaulttimeout`` was called.
+    """
     return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
 
 
@@ -808,7 +818,7 @@ _UUID_BYTES: Final = 37
 
 
 def boot_identity() -> bytes:
-    """Equal for processes that share a loopback interface, until the next boot. Empty if the system has nothing."""
+    """An id that is equal for processes that share a loopback interface, until the next boot. Empty if unknown."""
     with suppress(OSError):
         namespace = (PROC / "self/ns/net").stat()
         boot = (PROC / "sys/kernel/random/boot_id").read_bytes().strip()

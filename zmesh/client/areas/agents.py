@@ -147,6 +147,7 @@ class AttachedMessages:
         return decode(await self._ask(Op.BROADCAST, payload, timeout_s=timeout_s, **options), type=str)
 
     async def _ask(self, op: Op, payload: bytes, **arguments: Any) -> bytes:
+        """Validate a message, and send it to the node as one request. Four arguments become the request's options."""
         check_encoding(arguments["encoding"])
         popped = {name: arguments.pop(name, None) for name in ("to", "timeout_s", "priority", "idempotent")}
         given = {name: value for name, value in popped.items() if value is not None}

@@ -1,4 +1,7 @@
-"""The attached backends of ``Job`` and ``Jobs``. Each operation is one request."""
+"""The backends through which a client's ``Job`` and ``Jobs`` objects work.
+
+A client has no access to the Raft store, so each operation is one request to the node that the client is attached to.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class AttachedJob:
                 yield decode(status, type=JobStatus)
 
     async def output(self, after: int) -> AsyncGenerator[list[JobOutput]]:
-        """If the node restarts, the request is sent again, and the items that it repeats are skipped."""
+        """Yield batches of output. If the node restarts, the request is sent again, and repeated items are skipped."""
         request = Request(Op.JOB_OUTPUT, self._function, job_id=self._id, arguments={"after": after})
         async with aclosing(self._sender.open(request)) as batches:
             while batch := await batches.receive():
@@ -142,7 +145,10 @@ def attached_jobs(sender: RequestSender) -> Jobs:
 
 
 async def spawn_job(sender: RequestSender, request: Request) -> tuple[str, bool]:
-    """Send a request that spawns a job. Within another job, the id is derived here, where that job runs."""
+    """Send a request that spawns a job. Returns the job's id, and whether the job is new.
+
+    If the caller is itself a job, the child's id is derived in this process, because the parent runs here.
+    """
     # A blocking client within a job uses that job's node, which derives the id.
     if "zmesh.functions.jobs.service" in sys.modules and not isinstance(sender, BlockingSender):
         from zmesh.functions.jobs.service import choose_job_id

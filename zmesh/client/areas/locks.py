@@ -1,4 +1,8 @@
-"""The attached backend of locks. A held lock is an open request, so it ends with the client's connection."""
+"""The backend of a client's locks. The node that the client is attached to holds each lock on the client's behalf.
+
+The client opens a streaming request, on which the node reports the grant and then each renewal of the lock's lease. The
+request stays open while the lock is held, so the lock ends with the client's connection.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,9 @@ logger = logging.getLogger("zmesh.clients")
 LATE_S: Final = 5.0
 # If a release does not reach the node, the lock's request is cancelled within this time.
 CHECK_S: Final = 0.25
-# A client starts its own node after half of a request's timeout. With this multiple of the remaining lease as the
-# timeout, a restarting node gets three quarters of that time, and the client's own node can save the lock in the rest.
+# If its node stops, the client asks the next node to renew the lease, with this multiple of the remaining lease as the
+# timeout. A client starts its own node after half of a timeout. So a restarting node gets three quarters of the
+# remaining lease, and the client's own node can save the lock in the last quarter.
 RESUME_TIMEOUT: Final = 1.5
 # The locks that this process has lost. Their leases may not have expired yet.
 lost_fences: Final[set[Fence]] = set()
@@ -53,9 +58,9 @@ NOT_RENEWED: Final = "no node could renew its lease in time"
 class AttachedLock:
     """A client's ``LockBackend``.
 
-    The node renews the lease, and reports each new end of it by the machine's clock. A thread or a task reads those
-    reports. So the holder stops relying on the lock in time even if the node is frozen. If the node stops, that reader
-    asks the next node to renew the same lease.
+    The node renews the lease, and reports each new expiry time by the clock that both processes share. A background
+    thread or task (``_follow``) reads those reports. The holder therefore stops relying on the lock in time, even if
+    the node is frozen. If the node stops, ``_follow`` asks the next node to renew the same lease.
     """
 
     def __init__(self, sender: RequestSender, settings: LockSettings) -> None:
@@ -95,7 +100,8 @@ class AttachedLock:
         request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s, pid=os.getpid())
         stream = None
         try:
-            # A node reports the key with which it queues. If the request is resent, the next node deletes that key.
+            # While the node waits for the lock, it reports its key in the lock's queue as progress. If the request is
+            # sent again, the next node deletes that key.
             stream = self._sender.open(request, lambda queued: request.arguments.update(replaces=queued.text))
             fence, ends_at = await self._wait_for_grant(stream)
             lost_fences.discard(fence)
@@ -162,12 +168,17 @@ class AttachedLock:
         return False
 
     def _resume(self, lease: _Lease) -> ReplyStream:
-        """A node before version 0.7 takes this for an attempt without waiting: it fails, or yields another fence."""
+        """Ask the next node to continue renewing this lease.
+
+        A node before version 0.7 treats the request as a new attempt to take the lock without waiting. That attempt
+        fails or yields another fence, and the lock then counts as lost.
+        """
         request = state_request(Op.LOCK_ACQUIRE, self._name, 0, ttl_s=self._settings.ttl_s, fence=lease.fence)
         request.options = Options(timeout_s=max(CHECK_S, RESUME_TIMEOUT * (lease.ends_at - self.clock())))
         return self._sender.open(request)
 
     async def release(self) -> bool:
+        """Release the lock. Returns False if the lock had been lost, or may have expired, before the release."""
         lease = self._lease
         if lease is None:
             return True
@@ -181,7 +192,8 @@ class AttachedLock:
             with suppress(NetworkError):
                 arguments = {"fence": lease.fence, "pid": lease.pid, "is_lost": is_lost}
                 answer = await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, **arguments))
-                # This process may only have been too busy to read the renewals. Version 0.6 answers with nothing.
+                # A lease may seem expired only because this process was too busy to read the renewals, so the node's
+                # answer counts too. A node of version 0.6 sends an empty answer.
                 if answer and not is_lost:
                     is_intact = is_intact or decode(answer, type=bool)
         finally:

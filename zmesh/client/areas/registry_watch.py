@@ -56,6 +56,7 @@ def differences(before: RegistrySnapshot, after: RegistrySnapshot) -> Iterator[R
         if kind := _change_of(old, node):
             yield RegistryEvent(kind=kind, node=node)
         yield from _agent_events(node, old_agents[node.node_id], new_agents[node.node_id])
+        # ``absence`` is the kind of event for a node that is silent or gone. It is yielded only if it is news.
         absence = absence_of(node)
         if absence and (old is None or old.incarnation != node.incarnation or absence_of(old) is not absence):
             yield RegistryEvent(kind=absence, node=node)

@@ -1,4 +1,7 @@
-"""The attached backends of shared state. Each method is one request, for which the node calls its local backend."""
+"""The backends of a client's shared state.
+
+A client stores no state. Each method sends one request to the client's node, which calls its own backend.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,7 @@ class AttachedState:
         return _watch(self._sender, state_request(Op.STATE_WATCH, prefix), timeout)
 
     async def flushed(self) -> None:
-        """The node has flushed each write before it answered."""
+        """Do nothing, because the node has flushed each write before it answered."""
 
     async def _perform(self, request: Request) -> bytes:
         try:
@@ -164,7 +167,11 @@ class AttachedStrongKeys:
 async def _without_repeats(
     changes: AsyncGenerator[KeyChange], request: Request, since: int
 ) -> AsyncGenerator[KeyChange]:
-    """Make the next node continue a watch after the last revision that was read. The stream may have read ahead."""
+    """Yield each revision only once, even if the watch moves to another node.
+
+    ``request`` is updated, so that the next node continues after the last revision that was read. Revisions can still
+    arrive twice, because the stream may have read ahead, and those are skipped.
+    """
     async with aclosing(changes):
         async for revision, value in changes:
             if revision >= since:
@@ -204,5 +211,5 @@ async def _watch(sender: RequestSender, request: Request, limit: WatchTimeout) -
 
 
 def _with_states(error: ConcurrentWrites) -> ConcurrentWrites:
-    """The node sends the states encoded."""
+    """Rebuild the error with its conflicting values decoded, because the node sends them as bytes."""
     return ConcurrentWrites(error.key, decode(vars(error)["states"], type=tuple[DistributedState, ...]))
