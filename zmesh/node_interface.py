@@ -48,14 +48,17 @@ class NodeParts(Protocol):
 
 
 class NodeReference:
-    """The current node of a network, and the agent that sends for code that has no agent of its own.
+    """A lasting handle to whichever ``Node`` an ``AgentNetwork`` is running now.
 
-    Topics and remotes keep this object, so they survive leaving and joining again. The caller's agent belongs to one
-    node: it is created on first use, and dropped by ``close``.
+    A network creates a new ``Node`` each time it joins. Topics and remotes keep this handle instead of the node, so
+    they survive leaving and joining again.
+
+    The handle also owns the *caller agent*, which sends on behalf of code that has no agent of its own. That agent
+    belongs to one node: it is created on first use, and dropped by ``close``.
     """
 
     def __init__(self, node: Callable[[], NodeParts], network: object) -> None:
-        """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
+        """``node()`` returns the current node. It raises ``NotJoined``, or ``UsageError`` outside the node's loop."""
         self.node = node
         self.network = network
         # The default caller agent. It is None until the first call.

@@ -36,8 +36,9 @@ from zmesh.security.policy.terms import term_of
 logger = logging.getLogger("zmesh")
 
 MAX_INVITATION_ADDRESSES: Final = 16
-# Machines that were admitted together are due for renewal together. The CA rewrites its ledger for each, on the thread
-# that sends its heartbeats. So renewals are spread over this long for each member beyond ``UNSPREAD_MEMBERS``.
+# Machines that were admitted together are due for certificate renewal together. For each renewal, the CA rewrites its
+# ledger file on the thread that also sends its heartbeats. So the renewals are spread over a period, which grows by
+# ``RENEWAL_SPREAD_S`` for each member beyond the first ``UNSPREAD_MEMBERS``.
 RENEWAL_SPREAD_S: Final = 0.5
 UNSPREAD_MEMBERS: Final = 32
 
@@ -60,9 +61,9 @@ class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
 class Administrator:
     """Carries out the administrative methods of ``AgentNetwork``. Used on the event loop's thread.
 
-    A decision, such as a revocation or a new policy, takes three steps. This machine signs it with its part of the
-    authority, and stores it, on a thread. The control plane then gossips it to the mesh. Finally the call waits until
-    the other nodes confirm that they have it, so that the result can name those that do not.
+    A decision, such as a revocation or a new policy, takes three steps. First, this machine signs the decision with its
+    CA key and stores it, on a thread. The control plane then gossips it to the mesh. Finally the call waits until the
+    other nodes confirm that they have it, so that the result can name those that do not.
     """
 
     def __init__(
@@ -128,7 +129,8 @@ class Administrator:
         check_seconds(timeout_s=timeout_s)
         try:
             outcome = await self._sign(decide)
-        except UnknownNode:  # another machine with a part of the authority may know the node
+        except UnknownNode:
+            # Another machine with a CA key may know the node. Fetch the inventories of those machines, and retry.
             await self._initial_sync.wait_until_complete()
             await self._inventory.listing(timeout_s)
             outcome = await self._sign(decide)
@@ -158,7 +160,7 @@ class Administrator:
         status, reach = await asyncio.gather(
             self._policy.wait_until_everywhere(order.number, timeout_s), self._propagation.wait(timeout_s)
         )
-        # A node can have a policy, and fail to read it.
+        # A node may have received the policy but failed to parse it. Such a node does not count as reached.
         reach = reach.without(
             status.missing, "refused", "has not applied the policy: run 'zmesh doctor' for the reason"
         )
@@ -188,12 +190,14 @@ class Administrator:
         ]
         for ruling in holders(self._home.open_rulings()):
             if ruling.name not in announced:
-                is_up = ruling.name in up  # a running node takes some seconds to announce its new share
+                # A node may be up without being in ``announced``: it takes some seconds to announce a new delegation.
+                is_up = ruling.name in up
                 members.append(AuthorityMember(node_id=ruling.name, is_founding=not ruling.certificate, is_there=is_up))
         return members
 
     def issuers(self) -> list[CertificateIssuer]:
         """The other nodes that can certify this machine and whose addresses are known."""
+        # A hash of the node's name, scaled to [0, 1), gives this node its place in the renewal period.
         share = zlib.crc32(self._runtime.node_id.encode()) / 2**32
         wait_s = share * RENEWAL_SPREAD_S * max(0, self._registry.table.count() - UNSPREAD_MEMBERS)
         issuers = []

@@ -712,10 +712,11 @@ class Node:
         return "" if self._rulings.is_forgotten(certificate) else self._revocations.revocation_of(certificate)
 
     def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
-        """Whether what this process stored at ``at_ms`` is from a revoked machine. It may have left long ago.
+        """Return whether data that a node stored at ``at_ms`` comes from a revoked machine.
 
-        A new machine may have been given the revoked one's name. So what is newer than the revocation is judged by the
-        name's last known certificate.
+        The node may have left long ago, and a new machine may have been given the revoked machine's name. So data that
+        is newer than the revocation is judged by the last known certificate for that name. If no certificate is known,
+        the data counts as revoked if its process (``incarnation``) started before the revocation.
         """
         with suppress(KeystoreError):  # The control plane reports damaged files.
             self._rulings.refresh()

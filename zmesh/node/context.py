@@ -1,7 +1,7 @@
 """``Context``: what a function knows of the call or the job that it runs for.
 
-A caller imports the function, and with it this class. So that an attached client starts quickly, this module imports
-what only a serving node needs where it is used.
+A program that only calls a function still imports that function, and with it this module. To keep the startup of such a
+client fast, modules that only a worker needs are imported inside the methods that use them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ R = TypeVar("R")
 
 
 class _Done:
-    """Awaiting this does nothing, and so does forgetting to."""
+    """An awaitable that completes at once. Unlike a coroutine, it causes no warning if it is never awaited."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()

@@ -181,7 +181,10 @@ class ControlPlaneApi(Protocol):
         """
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
-        """Check whether a member that acknowledges no messages is reachable. ``is_connected`` is about its link."""
+        """Check whether a member that acknowledges no messages is reachable.
+
+        ``is_connected`` says whether the data connection to the member is up.
+        """
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

@@ -18,8 +18,11 @@ from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.node.peer_finder import PeerFinder
 from zmesh.registry.registry import Registry
 
-JOIN_TIMEOUT_S: Final = 3.0  # how long join_network waits for a seed address; discovery continues after it
-PROOFS_OF_ANSWER: Final = (  # incidents that prove that a node answered
+# ``join_network`` waits this long for a seed (an address given by the user or a join string) to answer. Discovery
+# continues afterwards.
+JOIN_TIMEOUT_S: Final = 3.0
+# Each of these incidents proves that some node has answered.
+PROOFS_OF_ANSWER: Final = (
     IncidentKind.NOT_DIALLED,
     IncidentKind.REFUSED_BY_PEER,
     IncidentKind.REFUSED_CERTIFICATE,
@@ -72,8 +75,8 @@ class Joiner:
         refused = asyncio.create_task(self._pairing.refused_everywhere(seeds))
         try:
             await asyncio.wait((found, refused), return_when=asyncio.FIRST_COMPLETED)
-            # A member of a mesh of several machines may have an outdated address in its settings: it waits for the
-            # others.
+            # Look for another mesh only if all seeds have refused this node, or its mesh has no other machine.
+            # Otherwise one seed may merely be outdated, and the others can still answer.
             if (refused.done() or self._home.is_alone()) and self._registry.is_alone:
                 await self._check_other_mesh(seeds, allow_other_mesh=allow_other_mesh)
             if not (refused.done() and allow_other_mesh):
@@ -98,13 +101,14 @@ class Joiner:
         return None if found is None else found[1]
 
     async def _wait_for_seed(self) -> None:
-        """Raises ``RequestTimeout``."""
+        """Wait until another node is in the registry. Raises ``RequestTimeout``."""
         try:
             await self._registry.table.wait_for_peer(self._timeout_s)
         except RequestTimeout:
             if not self._control.awaited():
                 raise
-            await self._peer_finder.initial_sync.wait()  # over a slow link, a handshake takes several seconds
+            # A node has been found, so wait longer: over a slow link, a handshake takes several seconds.
+            await self._peer_finder.initial_sync.wait()
             await self._registry.table.wait_for_peer(0.0)
 
     async def _wait_for_discovered_node(self) -> None:
@@ -123,18 +127,23 @@ class Joiner:
         address, mesh = found
         if not allow_other_mesh:
             raise InvitationError(how_to_join(address, mesh, self._config.home, by_program=True))
-        if not mesh.door:  # if its pairing port is open, this node asks there to be admitted, and shows a code
+        # If the mesh's pairing port (``door``) is open, this node can join with a code, and needs no advice.
+        if not mesh.door:
             reason = how_to_join(address, mesh, self._config.home, by_program=False)
             self._incidents.report(IncidentKind.OTHER_MESH, source=address, reason=reason, always=True)
 
     def _report_no_answer(self, seeds: Sequence[str]) -> None:
+        """Report that no seed has answered, unless there is another explanation for the timeout."""
         statistics = self._control.statistics()
         if statistics.incidents.keys() & PROOFS_OF_ANSWER:
-            return  # a node answered, but refused or cannot dial back, and another incident says so
+            # A node has answered, but has refused this node or cannot dial back. Another incident reports that.
+            return
         if statistics.members > 1:
-            return  # this node was admitted, and its busy event loop has not listed the members yet
+            # This node was admitted, but its busy event loop has not listed the members yet.
+            return
         if statistics.introductions and (self._peer_finder.has_local_seed or self._control.awaited()):
-            return  # a seed has answered, and will admit this node together with others that are still starting
+            # A seed has answered, and will admit this node together with others that are still starting.
+            return
         addresses = ", ".join(seeds)
         reason = f"no node responded at {addresses} within {self._timeout_s:g} s; still trying"
         if self._config.bootstrap and self._home.is_alone():

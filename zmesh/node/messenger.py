@@ -1,4 +1,4 @@
-"""``Messenger``: the methods with which ``AgentNetwork`` and ``AsyncClient`` send messages without an own agent."""
+"""``Messenger``: the methods of ``AgentNetwork`` and ``AsyncClient`` that send without registering an agent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.errors import RequestTimeout
 from zmesh.messaging.validation import check_seconds
 
-if TYPE_CHECKING:  # An attached client imports no node.
+# These imports are for type checkers only, because an attached client must not load the node's code.
+if TYPE_CHECKING:
     from zmesh.messaging.links.receipts import Receipt
     from zmesh.node_interface import NodeReference
 

@@ -110,9 +110,11 @@ class OwnRecord:
         self._registry.table.update_self(self.current)
 
     def _extend_busy_limit(self, _now: float, late_s: float) -> None:
-        """Raise the busy limit after the whole process has exceeded it. A blocked loop alone stops no heartbeats.
+        """Raise the busy limit after the whole process has been unresponsive for longer than that limit.
 
-        Otherwise a job that always blocks for so long would run to its end again and again, and never have a result.
+        The *busy limit* tells other nodes how long this node may go without heartbeats before they give up on it.
+        Without an increase, a job that always blocks for that long would be run again and again, and never have a
+        result. A blocked event loop alone does not count, because the control thread still sends heartbeats.
         """
         limit_s = self.current.busy_limit_s
         if late_s <= limit_s or self._environment.control.longest_stall_s() <= limit_s:
@@ -213,6 +215,7 @@ class OwnRecord:
 
 
 def _busy_limit_s(unresponsive_s: float) -> int:
+    """Return the busy limit for a node that may be unresponsive for this long (see ``_extend_busy_limit``)."""
     return ceil(min(unresponsive_s + REPLACEMENT_S, MAX_BUSY_LIMIT_S))
 
 

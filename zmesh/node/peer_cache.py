@@ -68,12 +68,15 @@ class PeerCache:
         is_listed: bool = False,
         has_met_anybody: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``wakeup`` is set when the members may have changed.
+        """Create the cache, which does nothing until ``start``.
 
-        ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
-        so this cache does not. ``dial_local_nodes`` returns whether there are any. ``is_listed`` means that nodes which
-        start on this machine dial this one, so that it need not look for them often. ``has_met_anybody`` returns
-        whether a handshake has succeeded.
+        - ``wakeup`` is set when the members may have changed.
+        - ``has_bootstrap`` means that the user has configured *seed* addresses. If none of them answers, discovery
+          reports that, so this cache does not.
+        - ``dial_local_nodes`` dials the other nodes of this machine, and returns whether there are any.
+        - ``is_listed`` means that nodes that start on this machine dial this one, so it need not look for them often.
+        - ``awaited`` returns the nodes that have been found, but are not in the registry yet.
+        - ``has_met_anybody`` returns whether a handshake has succeeded.
         """
         self._home = home
         self._registry = registry
@@ -135,7 +138,8 @@ class PeerCache:
     async def _wait_for_seed(self) -> None:
         """Let the seed admit this node, before dialling anybody else.
 
-        If machines that restart together all dialled each other, they would create many small views and merge those.
+        If machines that restart together all dialled each other, they would form many small groups, whose membership
+        views would then have to be merged.
         """
         waited_s = 0.0
         while not await self._registry.table.wait_at_most(self._has_peers, SEED_CHECK_S, "no other node appeared"):
@@ -150,6 +154,7 @@ class PeerCache:
         while True:
             self._dial_some()
             until_s = waited_s + wait_s
+            # During the wait, keep looking for new nodes on this machine, unless those would dial this node anyway.
             while waited_s < until_s:
                 is_found_by_others = not self._dial_local_nodes() and self._is_listed
                 slice_s = until_s - waited_s if is_found_by_others else min(wait_s, SCAN_INTERVAL_S)
@@ -193,7 +198,8 @@ class PeerCache:
         Without this, the sides of a partition would stop searching for each other after ``forget_after_s``.
         """
         absent = self._absent_among(self._members)
-        if absent:  # Other members may have these addresses now. Only then is it worth going through them all.
+        # Another member may have such an address by now. Checking all members is costly, so do it only in this case.
+        if absent:
             absent = self._absent_among(self._registry.names())
         if absent:
             self._next_to_dial += 1
@@ -217,7 +223,11 @@ class PeerCache:
                 self._report(IncidentKind.ADDRESSES_NOT_STORED, f"could not cache the peer addresses: {error}")
 
     def _addresses_to_store(self) -> tuple[str, ...]:
-        """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
+        """Choose up to ``MAX_REMEMBERED`` addresses to store.
+
+        Present members come first, beginning with those that are stored already. Any room that is left goes to the
+        stored addresses of absent members.
+        """
         address_of = self._registry.table.direct_address_of
         kept = {name: address for name in self._members if (address := address_of(name))}
         if len(kept) < MAX_REMEMBERED:

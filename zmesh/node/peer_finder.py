@@ -147,7 +147,7 @@ class PeerFinder:
             return False
 
     def _stalled_nodes(self) -> set[str]:
-        """The running nodes of this machine that the registry lacks, and seeds that accept connections in silence."""
+        """Return the local nodes that the registry lacks, and the seeds that accept connections but do not answer."""
         listed = {record.node_id for record in self._registry.table.present_records()}
         stalled = {node.node_id for node in self._local_peers()} - listed
         if self._registry.is_alone:
@@ -198,9 +198,10 @@ class PeerFinder:
         return bool(nodes)
 
     async def _dial_later(self, others: list[RunningNode]) -> None:
-        """Dial the local nodes that the first one has not named: it may be frozen, or may not have met them.
+        """Wait until the first local node has admitted this one, and then dial the ``others`` that are still unknown.
 
-        If nodes that start together dialled each other at once, they would make many small views and merge those.
+        The first node may be frozen, or may not have met them. They are not dialled at once, because nodes that start
+        together would then form many small groups, whose membership views would have to be merged.
         """
         for attempt in range(1, ADMISSION_CHECKS + 1):
             await asyncio.sleep(DIAL_OTHERS.pause_s(attempt))
@@ -211,7 +212,10 @@ class PeerFinder:
         self._dial([node for node in others if node.node_id not in listed])
 
     def _is_being_admitted(self) -> bool:
-        """Whether a node has answered or, like a worker's supervisor, is sure to, and the members are not known yet."""
+        """Whether this node is waiting for the list of members from a node that has answered or is sure to answer.
+
+        A seed on this machine, such as a worker's supervisor, is sure to answer.
+        """
         if self.has_local_seed and self._registry.is_alone:
             return True
         return self._control.statistics().introductions > 0 and bool(self._control.awaited())

@@ -23,13 +23,18 @@ R = TypeVar("R")
 
 
 class RemoteFactory(ABC):
-    """Gives a remote the signature of its function, without the ``Context``. A subclass creates the remote."""
+    """A base class that provides ``remote`` with its type hints. A subclass implements ``_remote_for``.
 
-    # A type checker takes the first overload that matches. They come in three groups: a name or a description, a method
-    # of an actor (with ``key``), and a function. Within the last two, a first parameter that accepts anything comes
-    # first, because it would pass for a ``Context``. Each shape has a variant for streams, for coroutines and for plain
-    # results. The exact result types keep mypy from treating a signature that contains ``Any``, such as an array's, as
-    # ambiguous.
+    The overloads give the returned proxy the signature of its function, without the ``Context`` parameter.
+    """
+
+    # A type checker takes the first overload that matches. The overloads come in three groups: for a name or a
+    # description, for a method of an actor (with ``key``), and for a function.
+    #
+    # The last two groups begin with callables whose first parameter accepts anything, because a type checker would
+    # otherwise mistake that parameter for a ``Context``. Callables with a ``Context`` follow, and then all others. Each
+    # of these cases has a variant for streams, for coroutines and for plain results. The exact result types keep mypy
+    # from treating a signature that contains ``Any``, such as an array's, as ambiguous.
     @overload
     def remote(self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload
@@ -166,4 +171,4 @@ class RemoteFactory(ABC):
 
     @abstractmethod
     def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
-        """The remote of ``remote``. Raises ``UsageError``."""
+        """Create the proxy that ``remote`` returns. Raises ``UsageError``."""

@@ -1,7 +1,10 @@
 """Typed values in shared state (docs/reference/state.md#types).
 
-A stored value has no label for its encoding, and commands, HTTP clients and older nodes read it too. So a key holds
-JSON, and a CRDT holds plain data. A value that this would change, such as an array, is packed behind ``PACKED_MARK``.
+A stored value has no label for its encoding, and commands, HTTP clients and older nodes must be able to read it. So an
+ordinary key holds JSON (``to_bytes``), and a CRDT holds *plain* data, such as numbers, strings, lists and dicts
+(``to_plain``). Some values, such as arrays, would not survive that conversion unchanged. Those are stored *packed*: as
+``PACKED_MARK`` followed by MessagePack.
+
 Clients import this module, so it must import neither asyncio nor a node.
 """
 
@@ -28,7 +31,7 @@ def codec_for(key: str, kind: object) -> ValueCodec:
 
 
 class TypedCodec(ValueCodec):
-    """Converts the values of one key with the serialization of functions."""
+    """Converts the values of one key to and from its declared type, in the same way as function arguments."""
 
     def __init__(self, key: str, kind: object) -> None:
         self.is_canonical = kind in (str, int, bytes)
@@ -59,6 +62,7 @@ class TypedCodec(ValueCodec):
             raise self._unreadable(error) from None
 
     def to_plain(self, value: Any) -> Any:
+        """Convert a value for a CRDT. Try its MessagePack form, then its JSON form, and else store it packed."""
         packed = self._pack(value)
         with suppress(UsageError, *UNREADABLE):
             plain = decode_value(packed)
@@ -71,6 +75,7 @@ class TypedCodec(ValueCodec):
         return PACKED_MARK + packed
 
     def from_plain(self, plain: Any) -> Any:
+        """Reverse ``to_plain``. Plain data may come from the MessagePack form or the JSON form, so try both."""
         if _is_marked(plain):
             return self.from_bytes(plain)
         try:
@@ -107,7 +112,7 @@ class TypedCodec(ValueCodec):
         return packed
 
     def _exact_json(self, value: object, packed: bytes) -> bytes | None:
-        """The value as JSON, or None if a reader would get another value than from ``packed``."""
+        """Return the value as JSON, or None if the JSON is too large or would not decode to the same value."""
         if graph.ARRAYS not in self._reader.type.traits:
             with suppress(Mismatch):
                 data = self._writer.write(value, as_json=True, warns=False)
@@ -116,6 +121,7 @@ class TypedCodec(ValueCodec):
         return None
 
     def _is_exact(self, received: object, packed: bytes) -> bool:
+        """Whether ``received`` equals the value in ``packed``, judged by their encodings."""
         return self._writer.write(received) == self._writer.write(self._read(packed))
 
     def _unreadable(self, error: Mismatch) -> UsageError:

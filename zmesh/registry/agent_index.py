@@ -19,16 +19,17 @@ MAX_CACHED_GROUPS: Final = 4096
 # An agent's id, its node's id, whether the agent is healthy, and its weight.
 Entry = tuple[int, str, bool, int]
 Key = TypeVar("Key", bound=Hashable)
-# In the metadata of a supervisor's agent, while it replaces all its workers. The value is the prefix of their names.
+# A supervisor's agent has this metadata key while the supervisor replaces all its workers. The value is the prefix of
+# the workers' names.
 RELOADING_KEY = "workers.reloading"
 
 
 class AgentIndex:
     """All agents of the mesh by id, by capability and by queue.
 
-    The lists are kept sorted, so that all nodes see the candidates in the same order. Several nodes may announce the
-    same id; the one that registered it first comes first. The index does not know which nodes accept work: callers pass
-    that as ``idle``.
+    The lists are kept sorted, so that all nodes see the candidates in the same order. A node that announces an agent is
+    that agent's *home*. If several nodes announce the same id, the earliest registration wins. The index does not know
+    which nodes accept work, so callers pass a function ``idle`` that tells it (see ``capable``).
     """
 
     def __init__(self) -> None:
@@ -47,11 +48,11 @@ class AgentIndex:
         self.reloads: dict[str, str] = {}
 
     def use_as_last_resort(self, node_id: str) -> None:
-        """Choose this node's agents if no others have a capability, even though the node takes no work."""
+        """Let ``capable`` fall back on the agents of ``node_id``, even while that node accepts no work."""
         self.last_resort = node_id
 
     def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
-        """Add an agent that is on a node since this time."""
+        """Add an agent that has been on the node since ``since_ms``."""
         insort(self._homes.setdefault(agent.agent_id, []), (since_ms, node_id))
         self._list(node_id, agent)
 

@@ -30,7 +30,7 @@ class PeerNotice(Struct, frozen=True):
 
 
 class IncarnationNotice(Struct, frozen=True):
-    """The mesh remembers a later start of this node: it needs a greater incarnation, set by ``update_record``."""
+    """The mesh remembers a later start of this node, which must now announce an incarnation greater than ``above``."""
 
     above: int
 

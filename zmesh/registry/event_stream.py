@@ -9,7 +9,8 @@ from typing import Any, Final, Generic, TypeVar
 
 from zmesh.errors import NetworkError
 
-WATCHER_QUEUE_EVENTS: Final = 65_536  # a watcher that is further behind gets an error
+# A watcher that falls more than this many events behind gets an error.
+WATCHER_QUEUE_EVENTS: Final = 65_536
 
 T = TypeVar("T")
 First = TypeVar("First")
@@ -37,7 +38,7 @@ class EventStream(Generic[T]):
             watcher.put(event)
 
     def close(self) -> None:
-        """End the watchers after the events that they have. Later ones get only the events of ``first``."""
+        """End each watch once it has yielded its queued events. A watch that starts later yields only its snapshot."""
         self._is_closed = True
         for watcher in self._watchers:
             watcher.end()

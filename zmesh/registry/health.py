@@ -25,7 +25,8 @@ from zmesh.errors import ConfigurationError
 logger = logging.getLogger("zmesh.registry.health")
 
 
-STOP_TIMEOUT_S: Final = 1.0  # a check that ignores its cancellation must not keep the node from leaving
+# The wait for a cancelled check is limited, so that a check that ignores cancellation cannot block the shutdown.
+STOP_TIMEOUT_S: Final = 1.0
 
 Check = Callable[[], Awaitable[bool | None] | bool | None]
 
@@ -71,7 +72,7 @@ class HealthMonitor:
         self._leaving: set[int] = set()
 
     def is_well(self, agent_id: int) -> bool:
-        """Whether the agent's last check passed. An agent without a check is healthy, unless it starts or leaves."""
+        """Whether the agent is healthy: its last check, if any, has passed, and it is neither starting nor leaving."""
         return self._healthy.get(agent_id, True) and agent_id not in self._starting and agent_id not in self._leaving
 
     def is_starting(self, agent_id: int) -> bool:
@@ -79,14 +80,14 @@ class HealthMonitor:
         return agent_id in self._starting
 
     def begin_startup(self, agent_id: int) -> None:
-        """Call this before the agent is registered."""
+        """Mark an agent as starting, until ``end_startup``. Call this before the agent is registered."""
         self._starting.add(agent_id)
 
     def end_startup(self, agent_id: int) -> None:
         self._starting.discard(agent_id)
 
     def set_leaving(self, agent_id: int, *, is_on: bool) -> None:
-        """Let an agent count as unhealthy, so that senders prefer its successor. The caller announces the change."""
+        """Mark a leaving agent as unhealthy, so that senders prefer its successor. The caller must announce this."""
         if is_on:
             self._leaving.add(agent_id)
         else:
@@ -164,7 +165,7 @@ async def _ended(checking: asyncio.Task[bool]) -> None:
 
 
 def _failure(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
-    """Why a check did not pass, and its exception; None if it passed."""
+    """Return why a check has failed and its exception, if any. For a check that has passed, both are None."""
     if not checking.done():
         return f"did not finish within {timeout_s:g} s", None
     if checking.cancelled():

@@ -1,4 +1,4 @@
-"""The first moments of a node, before it knows which other nodes exist."""
+"""Makes the first calls of a new node wait until the node has learned which other nodes exist."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ POLL_INTERVAL_S: Final = 0.05
 # The interval grows to this fraction of the time since the start, because the machine may be starting many nodes.
 POLL_SHARE: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 0.5
-# A caller waits at most this long for a reload, because the workers' startup code may hang.
+# A caller waits at most this long for a *reload*, in which a supervisor replaces all its workers. The limit is needed
+# because the workers' startup code may hang.
 MAX_RELOAD_S: Final = 30.0
 # A starting node holds published events for its own subscribers for this long. The wait needs a limit, because the
 # startup code may itself be the publisher.
@@ -104,6 +105,7 @@ class InitialSync:
         return self._are_met
 
     def _may_come(self, now: float) -> bool:
+        """Whether an expected node that has not been met may still answer."""
         return self._are_local or now < self._began_at + MEETING_S or bool(self._awaited())
 
     def is_complete(self) -> bool:
@@ -113,6 +115,7 @@ class InitialSync:
             return False
         if not self._gossiped_at or now >= self._deadline:
             return True
+        # Wait only for the nodes that were awaited at the first check, and not for those that are found later.
         if self._unreported is None:
             self._unreported = self._awaited()
         else:
@@ -130,7 +133,7 @@ class InitialSync:
         return self._awaited() | self._stalled()
 
     def is_connecting(self, node_id: str) -> bool:
-        """Whether a node that is not up may only lack a route to this new node, so that it must not be called down."""
+        """Whether a node that is not up may just be still connecting to this new node, instead of being down."""
         return self._clock() < self._deadline and (node_id in self._awaited() or self.relay_setup_s() > 0)
 
     def relay_setup_s(self) -> float:
@@ -154,6 +157,7 @@ class InitialSync:
         return self._has_met_all()
 
     def _has_met_all(self) -> bool:
+        """Whether the sync has ended because all expected nodes are listed, and not because of a timeout."""
         if not self._gossiped_at and len(self._registry.records_up()) <= self._expected:
             return False
         return not (self._unreported and self._unreported & self._awaited())
@@ -166,7 +170,7 @@ class InitialSync:
         await self.wait_for_reload(to, ends_at - self._clock())
 
     async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
-        """While a supervisor starts or replaces all its workers, wait until the agent is known: they may serve it."""
+        """While a supervisor starts or replaces its workers, wait for the agent ``to``, which they may provide."""
         if self.awaits_workers and isinstance(to, Capability):
             ends_at = self._clock() + timeout_s
             limit_s = MAX_RELOAD_S if timeout_s == inf else timeout_s

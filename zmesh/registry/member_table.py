@@ -1,8 +1,8 @@
 """The table of nodes and agents, which the components of a node read and the coordinator updates.
 
-``ListedNode.info`` and ``ListedNode.agent`` make the ``NodeInfo`` and the ``AgentNode`` that users get. A new field of
-either begins there and in ``zmesh.base.model``; ``zmesh members`` and ``zmesh agents`` print it in
-``tools/commands/members.py``.
+``ListedNode.info`` and ``ListedNode.agent`` build the ``NodeInfo`` and the ``AgentNode`` that users get. To add a field
+to either, change those methods and ``zmesh.base.model``. To show it in ``zmesh members`` or ``zmesh agents``, also
+change ``tools/commands/members.py``.
 """
 
 from __future__ import annotations
@@ -298,6 +298,7 @@ class MeshMemberTable:
         old = node.record
         node.record = replace(record, agents=())
         self._note_change(node)
+        # Users do not see these fields, so a change of them alone causes no event.
         unlisted = {name: getattr(old, name) for name in ("version", "publishes", "subscriptions", "publications")}
         if replace(node.record, **unlisted) != old:
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
@@ -429,15 +430,17 @@ class MeshMemberTable:
         self._emit_agents(node, RegistryEventKind.AGENT_ADDED, added)
 
     def _since(self, node: ListedNode, agent: AgentRecord) -> int:
-        """The time from which the id belongs to the node, in ms since the epoch.
+        """Return since when the node has had this agent id, in ms since the epoch. The earliest claim owns an id.
 
-        The node itself says so. Thus all nodes agree, also those that join later, and those of two parts of a mesh that
-        meet again. But no agent is older than its node's start, nor much older than the last record without it.
+        The time comes from the node's own record, so that all nodes agree on it, including those that join later or
+        were partitioned. Two bounds correct implausible claims: an agent cannot be older than its node's start, nor
+        much older than the node's last record without that agent.
         """
         since_ms = max(agent.since_ms, node.record.incarnation)
         return node.seen_ms if since_ms < node.seen_ms - CLOCKS_APART_MS else since_ms
 
     def _add_agent(self, node_id: str, agent: AgentRecord) -> None:
+        """Index an agent, and report a conflict if both this node and another live node have its id."""
         self.index.add(node_id, agent, self._since(self.nodes[node_id], agent))
         up = [home for home in self.index.homes_of(agent.agent_id) if self._is_up(home)]
         if self.own is not None and len(up) > 1 and self.own.record.node_id in up:
@@ -467,7 +470,7 @@ class MeshMemberTable:
         await self.wait(lambda: len(self.records_up()) > 1, timeout_s, "no other node is up")
 
     async def wait_at_most(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> bool:
-        """As ``wait``, but returns False at the timeout. For polling: finding the reason of a timeout reads files."""
+        """Like ``wait``, but return False at the timeout. Use this for polling: ``wait`` reads files to explain it."""
         self.thread.check()
         check_timeout(timeout_s)
         try:

@@ -1,4 +1,8 @@
-"""Resolves ``Capability(name, node=...)``: the agents that a capability has on one node or machine."""
+"""Resolves ``Capability(name, node=...)``: finds the agents that offer a capability on one node or machine.
+
+In this module, ``name`` is the value of ``node=``. It can be a node's full name, such as "web/2", or a machine's name,
+such as "web", which covers all nodes of that machine. None means the whole mesh.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,8 @@ MAX_NAMED: Final = 10  # One error message lists at most this many names.
 def offering(registry: Registry, capability: str, name: str | None) -> list[tuple[int, str]]:
     """The (agent id, node id) of each agent that a destination addresses, whatever the agent's state.
 
-    A machine's first node has the machine's name. While that node runs and has the capability, the name means only
-    that node. Otherwise, no name would address it alone.
+    A machine's first node has the same name as the machine. While that node runs and has the capability, the name
+    selects only that node. Without this rule, there would be no way to address that node alone.
     """
     table = registry.table
     if name is None:
@@ -49,7 +53,10 @@ def has_active_agent(registry: Registry, capability: str, name: str) -> bool:
 
 
 def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, str, int]]:
-    """``Registry.capable`` for one node or machine. Raises ``UnknownAgent``."""
+    """Return the (agent id, node id, weight) of each usable agent with the capability on one node or machine.
+
+    Agents that are marked as unreachable are returned only if there are no others. Raises ``UnknownAgent``.
+    """
     reachable = []
     unreachable = []
     reason = ""
@@ -68,6 +75,7 @@ def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, s
 
 
 def _why_unusable(registry: Registry, node_id: str, agent: AgentRecord) -> str:
+    """Return why an agent cannot be given work, or "" if it can."""
     table = registry.table
     status = table.nodes[node_id].status
     is_last_resort = node_id == table.index.last_resort

@@ -1,4 +1,4 @@
-"""The file of ``zmesh backup``: the files of one mesh's directory, with a checksum over everything.
+"""The file format of ``zmesh backup``: an archive of one mesh's directory, with a checksum over everything.
 
     zmesh backup 1          the format's number, and a line break
     FRAME                   ``BackupHeader`` as JSON
@@ -7,8 +7,8 @@
     32 bytes                BLAKE2b of all before
     32 bytes                BLAKE2b of those 32, keyed if the machine's files are encrypted
 
-A frame is a length of four bytes, the highest first, and so many bytes. If the machine's files are encrypted, so is
-each frame after the header, because the keys in them would let a thief join the mesh.
+A frame is a four-byte big-endian length, followed by that many bytes. If the machine's files are encrypted, so is each
+frame after the header, because those frames contain private keys that would let a thief join the mesh.
 """
 
 from __future__ import annotations
@@ -45,11 +45,12 @@ _FIRST_LINE: Final = re.compile(rb"zmesh backup (\d{1,6})\n")
 
 
 class BackupHeader(Struct, frozen=True, kw_only=True):
-    """What anybody can read in a backup."""
+    """The description of a backup. It is never encrypted."""
 
-    mesh: str  # the name of the directory
+    # The name of the mesh's directory.
+    mesh: str
     mesh_id: str
-    # On the machine with the root CA key, a node that is started without a name gets this one.
+    # The machine's name. On the machine with the root CA key, it is the default name of a node.
     machine: str
     made_ms: int
     software: str
@@ -60,7 +61,8 @@ class BackupHeader(Struct, frozen=True, kw_only=True):
 class BackupEntry(Struct, frozen=True):
     """The description of one file in a backup."""
 
-    path: str  # relative to the mesh's directory
+    # The path is relative to the mesh's directory.
+    path: str
     size: int
     changed_ms: int
 
@@ -77,7 +79,8 @@ class _Cipher:
 
 
 def _json(value: Struct) -> bytes:
-    return json.dumps(msgspec.structs.asdict(value)).encode()  # unlike msgspec, it takes names that are not UTF-8
+    # Unlike msgspec, ``json`` accepts file names that are not valid UTF-8.
+    return json.dumps(msgspec.structs.asdict(value)).encode()
 
 
 class BackupWriter:
@@ -118,7 +121,7 @@ class BackupReader:
     """
 
     def __init__(self, file: BinaryIO, name: Path) -> None:
-        """Reads the whole file for its checksum, so that damage is never mistaken for a wrong key."""
+        """Verify the checksum of the whole file first, so that damage is never mistaken for a wrong key."""
         self._file = file
         self._name = name
         self._check_format(file.readline(32))
@@ -140,6 +143,7 @@ class BackupReader:
             )
 
     def _check_sum(self) -> tuple[bytes, bytes]:
+        """Verify the checksum, and return it together with the keyed hash that follows it."""
         left = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
         digest = hashlib.blake2b(digest_size=HASH_BYTES)
         self._file.seek(0)
@@ -154,7 +158,10 @@ class BackupReader:
         return digest.digest(), self._file.read(HASH_BYTES)
 
     def files(self, key: StorageKey | None) -> Iterator[tuple[BackupEntry, Iterator[bytes]]]:
-        """Each file with its pieces, which must be read before the next. No path leaves the directory."""
+        """Yield each file's entry and an iterator over its contents, which must be consumed before the next file.
+
+        A path that would lead outside the mesh's directory is refused.
+        """
         cipher = _Cipher(key)
         if not hmac.compare_digest(cipher.signed(self._digest), self._signature):
             raise self.damaged("its trailer does not match its contents")

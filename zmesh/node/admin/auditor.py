@@ -1,8 +1,11 @@
 """Writes what happens on a node into its machine's audit log, and has other nodes countersign that log.
 
-``Auditor.control_notice`` and ``Auditor.incident`` get all notices of the control plane, and all incidents that the
-node reports. Frequent events are counted where they happen, and become one entry now and then. So the log costs nothing
-for each message.
+The auditor receives every notice of the control plane (``Auditor.control_notice``) and every incident that the node
+reports (``Auditor.incident``). Frequent events, such as refused requests, are only counted where they happen. A
+periodic *summary* turns each count into one entry, so the log adds no cost per message.
+
+If the log turns out to be damaged, the node raises the *alarm*, which is the problem ``AUDIT_CHANGED``. The alarm lasts
+until an administrator signs a *reset*, which ends the damaged log and starts a new one.
 """
 
 from __future__ import annotations
@@ -45,7 +48,8 @@ logger = logging.getLogger("zmesh.audit")
 
 # How often the counters and the authority's new rulings are turned into entries.
 SUMMARY_INTERVAL_S: Final = 5.0
-# An idle node does so after this many idle intervals. It has to poll, because other threads and processes change them.
+# An idle node writes its summary after this many idle intervals. Even an idle node has to poll, because other threads
+# and processes change the counters and the rulings.
 SUMMARY_IDLE_INTERVALS: Final = 5
 # A checkpoint is the end of the log, countersigned by other nodes. It follows this long after the first new entry.
 FIRST_CHECKPOINT_S: Final = 60.0
@@ -171,7 +175,7 @@ class Auditor:
         )
 
     def acted(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
-        """Write an entry for something that the program of this node has done to it."""
+        """Write an entry for an action that this node's own program has performed on the node."""
         if count:
             self.record(event, self._runtime.node_id, count=count, outcome=outcome, rule="the node's own program")
 
@@ -289,6 +293,7 @@ class Auditor:
         self._summarize_impostors()
 
     def _summarize_policy_refusals(self) -> None:
+        """Write entries for the increase of the policy's refusal counters since the last summary."""
         access = self._runtime.access
         refused = Counter(
             {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
@@ -309,6 +314,7 @@ class Auditor:
         self._logged_refusals = refused
 
     def _summarize_impostors(self) -> None:
+        """Write entries for nodes that have tried to send as another node's agent since the last summary."""
         for (name, agent_id), total in self._runtime.access.impostors.items():
             if more := total - self._logged_impostors[name, agent_id]:
                 self._logged_impostors[name, agent_id] = total
@@ -343,6 +349,7 @@ class Auditor:
                 self._record_ruling(replace(ruling, by=by), before)
 
     def _record_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
+        """Write the entry for a ruling. ``before`` is the previous ruling about the same subject, if any."""
         if is_amendment(ruling):
             self._record_amendment(ruling)
             return
@@ -376,7 +383,7 @@ class Auditor:
     # -- when the log cannot be written --------------------------------------------------------------------------------
 
     def _on_write_error(self, reason: str) -> None:
-        """Pass a write error from the log's thread to the event loop. An empty reason means that it has ended."""
+        """Pass a write error from the log's thread to the event loop. An empty reason means that writes work again."""
         try:
             self._runtime.loop.call_soon_threadsafe(self._handle_write_error, reason)
         except RuntimeError:
@@ -551,6 +558,7 @@ class Auditor:
         asked_at = self._runtime.clock()
         count = await self.witness.have_countersigned(end)
         if count:
+            # Entries that were written while the witnesses were being asked are not covered by their signatures.
             self._unsigned_since = asked_at if self._recorded_at > asked_at else None
         if self._damaged_log is None and self._has_alarm:
             self._damaged_log = end.log

@@ -13,7 +13,8 @@ from zmesh.base.public import exported_from
 from zmesh.base.records import NodeRecord, RelayPart
 from zmesh.node.environment import ControlPlaneApi
 
-MAX_ASKED: Final = 3  # machines
+# At most this many machines are asked to dial.
+MAX_ASKED: Final = 3
 
 
 @exported_from("zmesh")
@@ -33,16 +34,21 @@ class DialCheck(Struct, frozen=True, kw_only=True):
 async def check_dialling(
     own: NodeRecord, members: Sequence[NodeRecord], control: ControlPlaneApi, timeout_s: float
 ) -> DialCheck:
-    """Ask one member each of a few machines. This node's relays come first: they are probably outside its network."""
+    """Ask a few other machines to connect to this node, and report which of them succeed.
+
+    One member per machine is asked. This node's relays are preferred, because they are probably outside its network.
+    Next come members that need no relay themselves.
+    """
     others = [record for record in members if record.machine != own.machine and not record.client]
     relays = [via.relay for via in own.via]
-    able = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
+    supporting = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
     of_machine: dict[str, str] = {}
-    for record in sorted(able, key=lambda each: (each.node_id not in relays, bool(each.via), each.node_id)):
+    for record in sorted(supporting, key=lambda each: (each.node_id not in relays, bool(each.via), each.node_id)):
         of_machine.setdefault(record.machine, record.node_id)
     asked = list(of_machine.values())[:MAX_ASKED]
 
     async def ask(node_id: str) -> str | None:
+        """Return "" if the member connected, the reason if it failed, or None if it did not try in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 return await control.ask_to_dial(node_id)

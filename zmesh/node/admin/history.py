@@ -33,7 +33,8 @@ POLL_INTERVAL_S: Final = 5.0
 FIRST_REPORT_S: Final = 1.0
 # The collector remembers its read position for this many departed nodes, in case they were only partitioned.
 MAX_DEPARTED: Final = 256
-# In a large mesh, the collector visits about this many nodes with statistics per second, and as many without.
+# In a large mesh, the collector polls about this many nodes per second that have statistics, and as many that have
+# none.
 VISITS_PER_S: Final = 4.0
 VISIT_TIMEOUT_S: Final = 5.0
 
@@ -126,7 +127,8 @@ class HistoryCollector:
         # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._turns = QueryTurns()
-        self._reporting: set[str] = set()  # the followed nodes that serve functions, or have reported statistics
+        # These polled nodes serve functions, or have reported statistics.
+        self._reporting: set[str] = set()
         self._is_started = False
         self._has_functions = False  # Polling starts once the mesh has a function.
 
@@ -161,6 +163,7 @@ class HistoryCollector:
         return workers
 
     def _is_missing(self, node_id: str) -> bool:
+        """Return whether the totals may lack a node's statistics, because it is unresponsive or has not reported."""
         node = self._registry.table.nodes.get(node_id)
         cursor = self._cursors.get(node_id)
         return node is None or node.status in UNRESPONSIVE or cursor is None or not cursor.epoch
@@ -198,6 +201,7 @@ class HistoryCollector:
             self._pollers[name] = node.incarnation, task
 
     def _forget_departed(self, latest: str) -> None:
+        """Make ``latest`` the most recently departed node, and drop the oldest cursors beyond ``MAX_DEPARTED``."""
         self._cursors[latest] = self._cursors.pop(latest)
         departed = [name for name in self._cursors if name not in self._pollers]
         for name in departed[:-MAX_DEPARTED]:
@@ -228,7 +232,11 @@ class HistoryCollector:
             yield
 
     def _interval_s(self, node_id: str, cursor: _HistoryCursor) -> float:
-        """The time until the next poll. The few workers of a large fleet are not kept waiting by its other nodes."""
+        """Return the time until the next poll of a node.
+
+        In a large mesh, the interval grows with the number of nodes. For a node that has statistics, only other such
+        nodes are counted, so that the few workers of a large fleet are still polled often.
+        """
         if not self._is_visited(node_id):
             return POLL_INTERVAL_S
         node = self._registry.table.nodes.get(node_id)
@@ -263,6 +271,7 @@ class HistoryCollector:
                 await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
 
     def _add(self, node_id: str, cursor: _HistoryCursor, report: HistoryReport) -> None:
+        """Add a node's report to the totals, with its minutes converted to this node's clock."""
         if report.epoch != cursor.epoch:
             cursor.epoch = report.epoch
             cursor.revision = 0
@@ -272,6 +281,7 @@ class HistoryCollector:
         for record in report.records:
             key = record.function, record.kind
             cursor.revision = record.revision
+            # Records that claim to have run a function count only if the policy lets the node serve that function.
             is_of_worker = record.kind == "jobs" or sum(record.durations.values()) > record.errors
             if is_of_worker and not self._runtime.access.may_offer(node_id, record.function):
                 continue

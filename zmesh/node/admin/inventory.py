@@ -1,7 +1,9 @@
-"""The inventory of a running node: records its contacts, and exchanges entries with the other issuers.
+"""Maintains the inventory: the stored list of the mesh's machines, with the time of the last contact with each.
 
-An *issuer* is a machine with a part of the mesh's authority. Each issuer knows whom it has admitted. It notifies the
-other issuers of every change, so that they know a machine that has never started, even while its issuer is off.
+An *issuer* is a machine that holds a key of the mesh's certificate authority, and can therefore admit other machines.
+Each issuer records the machines that it has admitted in its *ledger*. It notifies the other issuers of every change,
+and they fetch its entries. In that way they can list a machine that has never started, even while the issuer that
+admitted the machine is offline.
 """
 
 from __future__ import annotations
@@ -123,7 +125,7 @@ class MeshInventory:
         return {machine.name for machine in issuers if online.isdisjoint((machine.name, machine.home))}
 
     async def warnings(self) -> tuple[str, ...]:
-        """A sentence for each role that machines have, and that the policy does not name."""
+        """Return a warning for each role that a machine has, but that the policy does not mention."""
         # ``store`` reports an inventory that cannot be accessed.
         with suppress(KeystoreError):
             if (inventory := await in_thread(self._home.inventory)) is not None:
@@ -131,7 +133,7 @@ class MeshInventory:
         return ()
 
     def _has_fingerprint(self, record: NodeRecord, fingerprint: str) -> bool:
-        """Whether a running node has this key: an earlier machine of its name is listed too."""
+        """Return whether a running node belongs to the listed machine, and not to another one of the same name."""
         return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
     async def _open(self) -> Inventory:
@@ -266,11 +268,15 @@ class MeshInventory:
         return own is not None and bool(own.record.authority)
 
     def _other_issuers(self) -> list[NodeRecord]:
-        """One node of each other machine that says that it holds the authority. Its signature proves it."""
+        """Return one node of each other issuer.
+
+        A node's claim to be an issuer is not verified here. The signature on its entries proves the claim later.
+        """
         nodes = self._registry.table.nodes
         records = (nodes[name].record for name in (self._runtime.node_id, *self._issuers) if name in nodes)
         here = [record for record in records if record.authority]
         own = {_directory_of(record) for record in here if record.node_id == self._runtime.node_id}
+        # The last record of each directory wins, so the sort prefers nodes whose version supports rulings.
         found = {
             _directory_of(record): record
             for record in sorted(here, key=lambda record: record.supports_rulings)
@@ -351,6 +357,10 @@ def _has_departed(machine: Machine, inventory: Inventory) -> bool:
 
 
 def _directory_of(record: NodeRecord) -> tuple[bool, str]:
-    """What the nodes of one key directory have in common. With the root CA key, they can have any names."""
+    """Return a value that is equal for all nodes that share a key directory.
+
+    Normally that is the machine's name within the node id. Nodes that have the root CA key can have any id, so
+    ``record.machine`` identifies them instead.
+    """
     is_founding = record.authority is AuthorityPart.FOUNDING
     return is_founding, record.machine if is_founding else machine_of(record.node_id)

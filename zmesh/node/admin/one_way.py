@@ -38,7 +38,7 @@ class OneWayDiagnosis:
         return {problem.source for problem in self._problems()}
 
     def own_reason(self) -> str:
-        """The cause and the remedy for one such peer, or ""."""
+        """Return the cause and the remedy for one of ``peers()``, or "" if there is no such peer."""
         problems = self._problems()
         return problems[0].reason if problems else ""
 

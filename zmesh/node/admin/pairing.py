@@ -1,8 +1,16 @@
 """Pairing over the network: a machine asks to join, and its user types the code that it shows on a member's machine.
 
-``PairingListener`` listens on the machine that admits others. ``ask_to_join`` runs on the machine that wants to join.
-They use plain TCP, since neither has a key of the other yet; ``zmesh.security.crypto.pairing_code`` protects the
-exchange. A frame is a length of two bytes and a MessagePack array (docs/spec/04-trust.md).
+The *host* is the machine that admits others, and runs a ``PairingListener``. The *guest* is the machine that wants to
+join, and calls ``ask_to_join``. They exchange five frames:
+
+1. The host introduces itself with a ``PairingHello``.
+2. The guest sends an ``_Offer``, and shows a code to its user.
+3. When the user has typed that code on the host, the host sends a ``_Reply``.
+4. The guest checks the reply, and sends a ``_Proof`` that it knows the code too.
+5. The host sends an ``_Invitation``, which holds the encrypted join string.
+
+The connection is plain TCP, since neither side has a key of the other yet; ``zmesh.security.crypto.pairing_code``
+protects the exchange. A frame is a two-byte length followed by a MessagePack array (docs/spec/04-trust.md).
 """
 
 from __future__ import annotations
@@ -45,14 +53,22 @@ from zmesh.transport.acceptor import Acceptor
 logger = logging.getLogger("zmesh")
 
 BACKLOG: Final = 100
-MAX_GUESTS: Final = 8  # limits the connections that strangers can keep open
-ANSWER_S: Final = 10.0  # for an answer that needs no user
-TYPING_S: Final = 600.0  # time for the user to go to the other machine
-ADVICE_AFTER_S: Final = 5.0  # a node may open its pairing port some time after it was discovered
-HELLO_TIMEOUT_S: Final = 1.0  # for an answer that needs no user, while the user's program waits
-PROBE_INTERVAL_S: Final = 2.0  # between two attempts at an address that the user has given
-MAX_MESHES: Final = 64  # limited, because anyone can announce meshes that do not exist
-CODES: Final = 3  # each allows one guess; after that, the program must be started again
+# Strangers can keep at most this many connections open.
+MAX_GUESTS: Final = 8
+# This timeout applies to a frame that the other side sends without any input from a user.
+ANSWER_S: Final = 10.0
+# The user has this long to go to the other machine and type the code.
+TYPING_S: Final = 600.0
+# Advice on joining without a code is delayed this long, because a discovered node may still open its pairing port.
+ADVICE_AFTER_S: Final = 5.0
+# This shorter timeout applies to the host's first frame while the user's program is waiting.
+HELLO_TIMEOUT_S: Final = 1.0
+# This is the pause between two attempts to connect to an address that the user has given.
+PROBE_INTERVAL_S: Final = 2.0
+# The number of remembered meshes is limited, because anyone can announce meshes that do not exist.
+MAX_MESHES: Final = 64
+# A guest shows at most this many codes, each of which allows one guess. Then the program must be restarted.
+CODES: Final = 3
 
 _FrameT = TypeVar("_FrameT", bound=msgspec.Struct)
 
@@ -222,7 +238,8 @@ class PairingListener:
         else:
             request._outcome.set_result(None)
         finally:
-            request._outcome.cancel()  # only after a bug, so that ``admit`` does not wait for ever
+            # The outcome is still pending only after a bug. Cancel it, so that ``admit`` does not wait forever.
+            request._outcome.cancel()
 
     async def _admit(self, connection: _PairingConnection, offer: _Offer, code: str) -> None:
         host = await in_thread(PairingHost, code, offer.message, offer.name, self._hello.mesh_id)
@@ -230,7 +247,8 @@ class PairingListener:
         try:
             proof = await connection.receive(_Proof, ANSWER_S)
         except InvitationError:
-            raise InvitationError(WRONG_CODE) from None  # the guest closes the connection if the reply is wrong
+            # The guest closes the connection if the reply was computed from a wrong code.
+            raise InvitationError(WRONG_CODE) from None
         await connection.send(_Invitation(host.admit(proof.proof, self._invite())))
 
 
@@ -262,9 +280,11 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
 async def _connect(
     hosts: Sequence[str], port: int, mesh_id: str, *timeouts_s: float
 ) -> tuple[_PairingConnection, PairingHello]:
-    """Connect to the first address at which this mesh answers, or any mesh for "". Each timeout is for one round.
+    """Connect to the first of ``hosts`` at which the mesh ``mesh_id`` answers. An empty id accepts any mesh.
 
-    A node also announces its Docker and VM bridges. From here, they lead to this machine, to a third one, or nowhere.
+    All hosts are tried with the first of ``timeouts_s``, then all with the next one. The mesh id must be checked
+    because a node also announces the addresses of its Docker and VM bridges. When dialled from here, those addresses
+    lead to this machine, to a third one, or nowhere.
     """
     why = ""
     for timeout_s, host in itertools.product(timeouts_s, hosts):
@@ -308,7 +328,10 @@ ZMTP_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20,
 
 
 async def speaks_curve(host: str, port: int, timeout_s: float) -> bool:
-    """Whether a node of any mesh may listen there. A proxy closes the connection if its server is not running."""
+    """Return whether a CurveZMQ server, and so perhaps a node of some mesh, listens at this address.
+
+    A successful connection does not prove that: a proxy accepts it, and then closes it if its server is not running.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, port)
@@ -353,10 +376,13 @@ class Pairing:
         self._invite = invite
         self._update_pairing_port = update_pairing_port
         self._incidents = incidents
-        self._nearby: dict[str, NearbyMesh] = {}  # by mesh id
-        self._asked: set[str] = set()  # mesh ids
+        # This maps the id of each mesh that this node could join to its description.
+        self._nearby: dict[str, NearbyMesh] = {}
+        # This node has asked to join the meshes with these ids.
+        self._asked: set[str] = set()
         self._timers: list[asyncio.TimerHandle] = []
-        self._refusals: set[str] = set()  # "tcp://HOST:PORT" of nodes that are not in this mesh
+        # The nodes at these addresses, written as "tcp://HOST:PORT", are not in this mesh.
+        self._refusals: set[str] = set()
         self._refused = asyncio.Event()
         self._meshes: EventStream[NearbyMesh] = EventStream()
         self._requests: EventStream[JoinRequest] = EventStream()
@@ -365,7 +391,8 @@ class Pairing:
         """Handle the announcement of a node of another mesh."""
         known = self._nearby.get(node.mesh_id)
         if known is not None and not (node.pairing_port and node.pairing_port != known.door):
-            return  # another node of that mesh, or nothing new
+            # The mesh is known already, and the announcement has no new pairing port.
+            return
         if len(self._nearby) >= MAX_MESHES or not self._should_join(node):
             return
         self._add(NearbyMesh(node.mesh, node.mesh_id, node.node_id, node.hosts, node.pairing_port))
@@ -423,7 +450,7 @@ class Pairing:
         host, port = parse_peer_address(address)
         if is_numeric(host):
             return endpoint_of(host, port) in self._refusals
-        # a name is dialled by its addresses, so compare the port only
+        # Refusals are recorded by numeric address, so for a host name only the port can be compared.
         return any(refused.endswith(f":{port}") for refused in self._refusals)
 
     async def other_mesh_at(self, addresses: Sequence[str]) -> tuple[str, NearbyMesh] | None:

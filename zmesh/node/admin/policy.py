@@ -1,4 +1,4 @@
-"""The mesh's policy on one node: puts it in force, and asks other nodes which policies they have and had.
+"""Puts the mesh's policy in force on this node, and asks other nodes for their current and past policies.
 
 The authority signs the policy, and ``AccessControl`` decides by it. Nodes of earlier versions enforce no policy, which
 their records show.
@@ -228,7 +228,8 @@ class MeshPolicy:
     async def wait_until_everywhere(self, number: int, timeout_s: float) -> PolicyStatus:
         """Wait until this policy is in force on all nodes that enforce policies, for ``timeout_s`` at most.
 
-        This node is waited for as long as it reads a large policy: the status would be that of the previous one.
+        While this node is still parsing a large policy, the wait continues past the timeout. Otherwise the result would
+        describe the previous policy.
         """
         until = self._runtime.clock() + timeout_s
         while True:
@@ -397,7 +398,10 @@ def own_history(rulings: Rulings) -> dict[int, PolicyOrder]:
 
 
 def _valid_order_in(rulings: Rulings, signed: bytes) -> dict[int, PolicyOrder]:
-    """The order that another node has sent, if it is still valid: a former delegate can sign any date. Blocks."""
+    """Return ``{number: order}`` for a signed order from another node, or ``{}`` if the order is invalid. Blocks.
+
+    The order must be valid now, and not merely at its own date, because a former delegate can sign with any date.
+    """
     with suppress(ProtocolViolation):
         policy = rulings.read_policy(signed)
         if is_valid(policy, rulings.book()):

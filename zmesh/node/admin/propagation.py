@@ -75,8 +75,9 @@ class PropagationCheck:
     ) -> Reach:
         """Wait until all nodes have this machine's decisions in force and on their disks, for ``timeout_s`` at most.
 
-        ``concerns`` chooses the machines, by name. ``ignored`` says what nodes of earlier versions do instead of
-        following the decision, if they only store it and pass it on.
+        ``concerns`` takes a machine's name, and returns whether to wait for that machine. Pass ``ignored`` if older
+        versions of zmesh store and forward this kind of decision without applying it. The string completes the message
+        "runs an older version that ...".
         """
         own = self._runtime.node_id
         records = [
@@ -107,8 +108,8 @@ class PropagationCheck:
             for record, verdict in zip(records, verdicts, strict=True)
             if verdict is None
         ]
-        # A node that has shut down without confirming counts as if it had done so before this check. It is missed only
-        # if no other node of its machine was asked.
+        # Treat a node that has shut down without confirming as if it had shut down before this check. Its machine is
+        # then reported as unreached only if no other node of that machine was asked.
         remaining = {
             record.node_id: verdict
             for record, verdict in zip(records, verdicts, strict=True)
@@ -124,7 +125,8 @@ class PropagationCheck:
     def is_awaited(self, node_id: str) -> bool:
         """Whether a command is incomplete without this node.
 
-        A machine that is ephemeral, forgotten or revoked is awaited only while it is heard.
+        That is true of every node, except one that is gone or suspected and whose machine is ephemeral, forgotten or
+        revoked.
         """
         table = self._registry.table
         is_absent = node_id in table.nodes and (table.is_gone(node_id) or table.is_suspected(node_id))
@@ -141,7 +143,12 @@ class PropagationCheck:
         concerns: Callable[[str], bool] = lambda machine: True,
         why_off: str = "offline or unreachable",
     ) -> list[Unreached]:
-        """The failures among the answers of these nodes, and the other machines and nodes, which are off or cut off."""
+        """Return the nodes and machines that a query has not reached, sorted by name.
+
+        ``nodes`` were asked, and gave ``answers``. The result has the failures among those answers. It also has, with
+        the explanation ``why_off``, each expected machine of which no node was asked, and each node that ``_lost``
+        returns.
+        """
         asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
@@ -153,7 +160,7 @@ class PropagationCheck:
         return sorted(failed, key=lambda each: each.node_id)
 
     async def expected(self) -> list[Machine]:
-        """The other machines that can take part."""
+        """Return the other machines that should be reached, according to the inventory or else the registry."""
         now_ms = self._runtime.wall_ms()
         # An unreadable inventory does not prevent a decision. The code that writes the inventory reports the error.
         with suppress(KeystoreError):
@@ -176,7 +183,10 @@ class PropagationCheck:
         return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:
-        """Wait until this node has read the decision from the disk. Until then, its digest is that of the others."""
+        """Wait until this node has loaded the new decision from the disk.
+
+        Until then, this node's old digest matches those of the other nodes, which would look like a confirmation.
+        """
         self._control.refresh_rulings()
         while True:
             own = await self._own_report()
@@ -185,6 +195,10 @@ class PropagationCheck:
             await asyncio.sleep(FIRST_POLL_S)
 
     async def _confirm(self, record: NodeRecord, wait_s: float, timeout_s: float, ignored: str) -> Unreached | None:
+        """Poll a node for up to ``wait_s``. Return None once it has stored the rulings, or else the reason why not.
+
+        ``timeout_s`` is the user's timeout, and appears only in the message.
+        """
         name = record.node_id
         if not record.has_policies:
             return Unreached(name, "earlier_version", IGNORES)
@@ -220,7 +234,8 @@ class PropagationCheck:
     # -- this node -----------------------------------------------------------------------------------------------------
 
     async def _own_report(self) -> RulingsReport:
-        # Read before the wait, during which the loop handles the notices that put these rulings in force.
+        # Read the digest before the await. During the await, the event loop handles the pending notices, so these
+        # rulings are in force by the time they are reported.
         digest = self._control.rulings_digest(self._runtime.node_id)
         stored = await in_thread(self._stored_digest)
         cannot_store = any(problem.kind == IncidentKind.RULINGS_NOT_STORED for problem in self._problems())

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 
 POLL_S: Final = 0.25
-# How long to wait for a missing voter whose machine seems to be up. It either opens its files, or is found dead.
+# A missing voter whose machine seems to be up gets this long to either open its replica or be declared dead.
 DOUBT_S: Final = 5.0
 # How long a node may take to describe its replicas. Then the survey starts again, with the nodes that are still up.
 SURVEY_TIMEOUT_S: Final = 2.0
@@ -112,7 +112,11 @@ class RecoveryService:
         )
 
     async def _choose_source(self) -> tuple[str, ReplicaState, list[str]]:
-        """The node to recover on, its replica, and the names of all replicas. Raises ``UsageError``."""
+        """Choose the replica with the most recent log. Raises ``UsageError`` if a recovery is impossible or needless.
+
+        Returns the id of the node that runs the replica, the replica's state, and the names of all surviving
+        replicas.
+        """
         from zmesh.state.protocol.recovery import check_one_store, recovered_at_ms  # See ``lazy_start.py``.
 
         def recency(replica: tuple[str, ReplicaState]) -> tuple[int, int, int]:
@@ -152,7 +156,7 @@ class RecoveryService:
             await asyncio.sleep(POLL_S)
 
     def _trusted_hosts(self) -> list[tuple[NodeRecord, list[str]]]:
-        """The nodes that run replicas and may hold the store, each with the members that it may speak for."""
+        """Return the nodes that run replicas and may hold the store, each with the replica names that it may report."""
         from zmesh.state.strong.placement import ReplicaPlacement, may_hold_store  # See ``lazy_start.py``.
 
         access = self._runtime.access
@@ -236,7 +240,10 @@ class RecoveryService:
 
 
 def _has_majority(state: ReplicaState, up: Sequence[str]) -> bool:
-    """Whether these members can elect a leader. During a change of the voters, that takes both majorities."""
+    """Return whether the members in ``up`` can elect a leader.
+
+    While the voters are being changed, an election needs a majority of both the old and the new voters.
+    """
     electorates = filter(None, (state.voters, state.outgoing))
     return all(2 * sum(name in up for name in voters) > len(voters) for voters in electorates)
 

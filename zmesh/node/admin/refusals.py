@@ -13,7 +13,7 @@ BURST_ENTRIES: Final = 20
 ENTRY_INTERVAL_S: Final = 60.0
 # This many different refusals may wait for the rate limit. Further ones are counted together.
 MAX_WAITING: Final = 20
-# This many tokens get a rate limit of their own. Further ones share that of the strangers.
+# This many gateway tokens get a rate limit of their own. Further ones share the limit of unauthenticated clients.
 MAX_NAMED: Final = 1000
 # This many pairs of a frontend and a cause are counted separately.
 MAX_KINDS: Final = 100
@@ -22,7 +22,7 @@ TOO_MANY: Final = "too many different refusals to list"
 
 
 class FrontendRefusal(NamedTuple):
-    """Equal refusals, which become one entry."""
+    """The description of a refused request. Refusals with the same description are merged into one audit entry."""
 
     who: str
     what: str
@@ -31,7 +31,7 @@ class FrontendRefusal(NamedTuple):
 
 
 class _EntryBucket:
-    """A token bucket of audit entries, and the refusals that wait for one."""
+    """A token bucket that rate-limits audit entries, with the refusals that are waiting to be written."""
 
     def __init__(self, who: str, now: float) -> None:
         self._overflow = FrontendRefusal(who, "", TOO_MANY, "")
@@ -44,6 +44,7 @@ class _EntryBucket:
         self._waiting[refusal if has_room else self._overflow] += 1
 
     def take(self, now: float, *, is_last: bool) -> list[tuple[FrontendRefusal, int]]:
+        """Remove and return the oldest refusals that the rate limit allows, or all of them with ``is_last``."""
         self._tokens = min(BURST_ENTRIES, self._tokens + (now - self._refilled_at) / ENTRY_INTERVAL_S)
         self._refilled_at = now
         oldest = list(self._waiting)
@@ -79,6 +80,7 @@ class RefusalCounter:
         who = refusal.who
         if not who:
             return
+        # Only a client with a gateway token gets a bucket of its own, and only while there is room.
         if who not in self._buckets and not (who.startswith("token ") and len(self._buckets) < MAX_NAMED):
             who = OTHERS
         if who not in self._buckets:

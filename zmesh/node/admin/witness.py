@@ -1,6 +1,7 @@
 """Nodes countersign each other's audit logs, and remember their signatures (docs/spec/03-data-plane.md).
 
-So nobody can cut off the end of a log, or rewrite it, without other machines noticing.
+The signatures let other machines notice if somebody truncates or rewrites a log. In this module, a *proof* is the
+signed, serialized form of a checkpoint or a reset.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ MAX_SIGNED: Final = 6
 MAX_LOGS: Final = 10_000
 # The logs of ephemeral machines have a lower limit, so that they displace no others.
 MAX_EPHEMERAL_LOGS: Final = 128
-# An entry about such a log has this detail.
+# This is the ``detail`` of an audit entry that records a signature for an ephemeral machine's log.
 EPHEMERAL: Final = "an ephemeral machine"
 
 
@@ -104,9 +105,10 @@ class Witness:
         return sum(await asyncio.gather(*asked))
 
     def choose(self) -> list[str]:
-        """The nodes to ask: the same each time while they are up, and on other machines if there are any.
+        """Choose the witnesses of this node's log.
 
-        Ephemeral machines come last among those, because their signatures vanish with them.
+        Nodes on other machines are preferred. Among those, ephemeral machines come last, because their signatures
+        vanish with them. A hash breaks ties, so the choice stays the same while the chosen nodes are up.
         """
         records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
         machine = next((record.machine for record in records if record.node_id == self._runtime.node_id), "")
@@ -147,9 +149,11 @@ class Witness:
     async def remembered(
         self, node_id: str, among: Sequence[str] | None = None, log: str | None = None
     ) -> tuple[list[Checkpoint], list[str]]:
-        """The countersignatures of that node's log, and the nodes that have answered. By default all are asked.
+        """Return the checkpoints that other nodes have signed for ``node_id``, and the nodes that have answered.
 
-        Those that were made for other nodes of its machine count if they are for ``log``, the present one.
+        The nodes in ``among`` are asked, by default all others. The nodes of a machine share one log. So if ``node_id``
+        names a machine, checkpoints for its other nodes are included, provided that they belong to ``log``, the id of
+        the machine's current log.
         """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_reset()
@@ -247,7 +251,7 @@ class Witness:
             reply_to.append_control(CheckpointReport(ticket, proofs, refusal))
 
     async def _receive_reset(self, proof: bytes, sender: str) -> str:
-        """Act on the reset of a log, if an administrator has signed it. Returns why not, or ""."""
+        """Apply the reset of a log, if an administrator has signed it. Returns the reason for a refusal, or ""."""
         identity = self._home.identity
         files = self._files
         try:
@@ -347,8 +351,8 @@ class _Countersignature(NamedTuple):
 class SignedLogs:
     """This node's signatures of other nodes' logs: the newest one for each log, and some older ones.
 
-    The older ones are needed because a log that was cut off may have grown beyond the newest signature since. A node
-    with another key was reinstalled, and its old log does not matter any more.
+    The older ones are needed because a truncated log may since have grown beyond the newest signed entry. Logs are also
+    distinguished by their node's key: a node with a new key was reinstalled, so its old log no longer matters.
     """
 
     def __init__(self) -> None:
@@ -399,8 +403,9 @@ class SignedLogs:
     def proofs(self, node_id: str, key: str) -> list[bytes]:
         """The signatures for logs of that node. If they do not fit into an answer, only the last ones.
 
-        The nodes of a machine write to one log, and a program that had its end signed may never run again. So the
-        answer for a machine's name also has the latest signatures for its further nodes.
+        The nodes of a machine write to one log, and the node that obtained a signature may never run again. So the
+        answer for a machine's name, such as "web", also has the latest signatures for its other nodes, whose names
+        begin with "web/".
         """
         own: list[_Countersignature] = []
         further: list[_Countersignature] = []
@@ -417,7 +422,7 @@ class SignedLogs:
         return found
 
     def contradiction(self, node_id: str, key: str, end: LogEnd) -> tuple[Checkpoint, bytes] | None:
-        """A signature that contradicts this end of a log, because it cannot be for an earlier end of the same log."""
+        """Return an earlier signature that shows that the log was truncated, rewritten or replaced, or None."""
         if same_log := self._logs.get(_LogName(node_id, key, end.log)):
             checkpoint, proof = same_log[-1]
             is_other = checkpoint.number == end.number and checkpoint.hash != end.hash

@@ -29,7 +29,11 @@ class _Arguments(msgspec.Struct):
 
 
 class AgentOperations:
-    """Messages come from the agent that makes the clients' calls, so the policy treats both alike."""
+    """Carries out the requests of clients that query the registry or send messages to agents.
+
+    A client's messages are sent by the same agent that makes its function calls, so the access policy treats messages
+    and calls alike.
+    """
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
         self._reference = reference
@@ -47,7 +51,10 @@ class AgentOperations:
         return encode(await self._send(request, arguments))
 
     async def items(self, _request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
-        """Watch the registry. A new node first discovers the mesh, or its snapshot would lack running nodes."""
+        """Yield a snapshot of the registry, and then each change.
+
+        A node that has just started first waits to discover the mesh, or the snapshot would lack running nodes.
+        """
         node = self._reference.node()
         await node.initial_sync.wait_until_complete()
         registry = node.registry

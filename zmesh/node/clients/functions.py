@@ -21,7 +21,11 @@ MAX_CACHED_BACKENDS: Final = 256
 
 
 class FunctionOperations:
-    """A function's own exception stays a ``HandlerFailed`` until it reaches the client, which knows its class."""
+    """Calls, lists and describes functions on behalf of clients.
+
+    Arguments and results pass through in encoded form. Likewise, an exception that a function raises is passed on as
+    ``HandlerFailed``, because only the client knows the exception's original class.
+    """
 
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
         self._network = network
@@ -39,6 +43,7 @@ class FunctionOperations:
         return self._backend(request, on_progress).stream(request.payload)
 
     async def _encoded(self, request: Request, on_progress: OnProgress | None) -> bytes:
+        """Perform an operation whose result, unlike that of a plain call, still has to be encoded."""
         match request.op:
             case Op.MAP:
                 return encode(await self._backend(request, on_progress).call_in_map(request.payload))
@@ -57,7 +62,7 @@ class FunctionOperations:
         return encode(list(filter(self._may_call, await self._network.functions(request.function or None))))
 
     async def _describe(self, request: Request) -> list[FunctionInfo]:
-        """Like ``functions(name)``, but it waits for a worker as the call itself would."""
+        """Describe a function. If no worker serves it yet, wait for one as a call would."""
         catalog = self._functions.catalog
         node = self._functions.node()
         if not node.registry.is_offered(request.function):
@@ -68,11 +73,13 @@ class FunctionOperations:
         return await catalog.describe(request.function)
 
     def _backend(self, request: Request, on_progress: OnProgress | None) -> LocalCalls:
+        """Return the object that makes a request's calls. It is cached unless it has a progress callback."""
         key = request.function, request.is_stream, request.options
         if on_progress is None and key in self._backends:
             return self._backends[key]
         options = cast("CallOptions", asdict(request.options) | {"on_progress": on_progress})
-        callee = Callee(request.function, is_stream=request.is_stream, read=bytes)  # only the client decodes
+        # ``read=bytes`` leaves the results encoded, because only the client decodes them.
+        callee = Callee(request.function, is_stream=request.is_stream, read=bytes)
         backend = LocalCalls(self._functions, callee, options)
         if on_progress is None:
             if len(self._backends) >= MAX_CACHED_BACKENDS:
@@ -81,7 +88,11 @@ class FunctionOperations:
         return backend
 
     def _may_call(self, info: FunctionInfo) -> bool:
-        """A node lists its own functions whatever the policy says, but not to its attached clients."""
+        """Return whether the policy lets the client call a function on at least one worker.
+
+        ``AgentNetwork.functions`` lists the node's own functions regardless of the policy. Clients that are attached
+        through the socket (``access.guests``) must see only those that they may call.
+        """
         runtime = self._functions.node().plane.runtime
         access = runtime.access
         if access.enforced is None:

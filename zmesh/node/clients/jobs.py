@@ -27,7 +27,11 @@ _FILTERS: Final = ("function", "state", "owner", "since", "until")
 
 
 class JobOperations:
-    """A job's own exception stays a ``HandlerFailed`` until it reaches the client, which knows its class."""
+    """Spawns, inspects and controls jobs on behalf of clients.
+
+    An exception that a job raises is passed on as ``HandlerFailed``, because only the client knows the exception's
+    original class.
+    """
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
         self._functions = FunctionService.of(reference)
@@ -42,6 +46,7 @@ class JobOperations:
         return encode(await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request)))
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        """Yield the batches of a job's output for ``JOB_OUTPUT``, or its changing status for ``JOB_WATCH``."""
         if request.op is Op.JOB_OUTPUT:
             async with aclosing(self._job(request).output(int(request.arguments.get("after", 0)))) as batches:
                 async for batch in batches:
@@ -56,6 +61,7 @@ class JobOperations:
         return LocalJob(self._functions.job_store, function, checked_id(request.job_id or ""), ())
 
     async def _spawn(self, request: Request) -> tuple[str, bool]:
+        """Spawn a job. Returns its id, and whether the job is new."""
         function = check_durable_name(request.function)
         options = _job_options(request)
         if request.arguments.get("is_checked"):
@@ -65,6 +71,7 @@ class JobOperations:
         return await calls.spawn(request.job_id, request.payload, partial(_spawn_as_step, calls, request.payload))
 
     async def _of_job(self, request: Request) -> object:
+        """Perform an operation on a single job. The names of these operations begin with "job."."""
         job = self._job(request)
         match request.op:
             case Op.JOB_STATUS:
@@ -89,6 +96,7 @@ class JobOperations:
         return None
 
     async def _of_jobs(self, request: Request) -> object:
+        """Perform an operation on the collection of all jobs. The names of these operations begin with "jobs."."""
         jobs = self._functions.jobs
         arguments = request.arguments
         match request.op:
@@ -115,7 +123,7 @@ def _spawn_as_step(calls: LocalCalls, payload: bytes) -> Step:
 
 
 def _job_options(request: Request) -> dict[str, Any]:
-    """Without the options of calls, about which the client warns in its own process."""
+    """Return the request's job options. Options that apply only to calls are dropped: the client warns about those."""
     return {name: value for name in JobOptions._fields if (value := getattr(request.options, name)) is not None}
 
 

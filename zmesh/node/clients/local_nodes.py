@@ -1,12 +1,15 @@
-"""``LocalNodes``: what the nodes of this process tell its clients, which import no node to ask."""
+"""``LocalNodes``: lets clients learn about the nodes in their own process without importing the node's code."""
 
 import threading
 from typing import ClassVar
 
 
 class LocalNodes:
-    """Nodes register here. As long as none has, no call of a client can come from a handler or a served function."""
+    """Process-wide variables that nodes write and clients read."""
 
+    # Whether a node has registered in this process. Until then, a client cannot be running inside a handler or a served
+    # function.
     exist: ClassVar[bool] = False
-    # The thread of each server for clients. A blocking client in that thread would wait for the loop that it blocks.
+    # This maps each ``ClientServer`` to the thread of its event loop. A blocking client in that thread would deadlock,
+    # because it would block the loop that has to answer it.
     accepting_threads: ClassVar[dict[object, threading.Thread]] = {}

@@ -1,4 +1,9 @@
-"""``LockOperations``: holds locks for clients, each for as long as its request is open."""
+"""``LockOperations``: holds distributed locks on behalf of clients.
+
+A client acquires a lock with a streaming request, and the node renews the lock's lease while that request stays open.
+The stream gives the client the lock's *fence*, which identifies this acquisition. With the fence, the client can
+release the lock, or *resume* it through another node.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +28,16 @@ from zmesh.state.strong.store import StrongStore, lease_in, resume_lock, track_q
 
 # The interval of the checks for a renewal or a loss. It is well below the shortest lease, which is 0.5 s.
 CHECK_S: Final = 0.1
-# The held locks, with the events that end their requests. A served function has another ``LockOperations`` for each
-# request.
+# This maps each lock that is held for a client to the ``Lock`` and to an event that ends the acquiring request. It is
+# global because a client within a served function gets a new ``LockOperations`` for each request, so a lock may be
+# acquired through one instance and released through another.
 _endings: Final[dict[tuple[StrongStore, Fence], tuple[Lock, asyncio.Event]]] = {}
 
 
 class LockOperations:
-    """A client that disconnects has stopped working, so its lock is released at once.
+    """Acquires, renews and releases the locks of clients.
+
+    A client that disconnects has stopped working, so its lock is released at once.
 
     If this node shuts down instead, the holder may still be working. The request ends, but the lease stays, and the
     client asks the next node to renew it. A crash has the same effect.
@@ -43,7 +51,10 @@ class LockOperations:
         self._is_closing = True
 
     async def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
-        """Acquire or resume a lock. Yield its fence and its lease's end, also after each renewal, until it is lost."""
+        """Acquire or resume a lock, and hold it until it is released or lost.
+
+        Yields the lock's fence and the expiry time of its lease: once at the start, and again after each renewal.
+        """
         given = decode(request.payload, type=StateArguments)
         store = self._reference.node().state_host.backend.strong
         locks = Locks(store, self._reference.node().plane.runtime.node_id, given.pid)
@@ -97,7 +108,8 @@ class LockOperations:
             ending.set()
             await store.release(lease_in(fence))
         else:
-            # The lease's number may have been reused since, in a store that was restored. The fence is exact.
+            # This node does not hold the lock. Delete its key, guarded by the fence. Releasing the lease by its number
+            # would be unsafe, because a restored store may have reused that number.
             await store.commit(Txn((), (Delete(fence.key),)), TIMEOUT_S, fence)
         return encode(is_intact)
 

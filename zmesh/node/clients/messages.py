@@ -1,5 +1,9 @@
 """The messages between an attached client and its node (docs/spec/17-clients.md).
 
+An *attached* client runs no node of its own, and uses a running node through a Unix socket. It sends a ``ClientHello``,
+and then ``Request``, ``ClientCredit`` and ``Cancel`` messages. The node answers with ``NodeReply`` messages. Each
+message is framed as a four-byte length followed by MessagePack.
+
 Clients import this module at their start, so it must stay free of asyncio and of the node's components.
 """
 
@@ -214,7 +218,7 @@ class Request(Struct, tag="request", omit_defaults=True):
 
 
 class ClientCredit(Struct, tag="credit", omit_defaults=True):
-    """The reader of a stream has taken so many more items and bytes."""
+    """Tells the node how many more items and bytes of a stream the client has consumed, so that it may send more."""
 
     id: int
     items: int

@@ -24,7 +24,10 @@ AREA_CLASSES: Final = {
 
 
 class Area(Protocol):
-    """Carries out the requests of one area with its local backend. Its constructor is like that of ``Operations``."""
+    """Carries out the requests of one area of the API, such as jobs or locks.
+
+    An implementation is constructed with the same arguments as ``Operations``.
+    """
 
     def perform(self, request: Request, on_progress: OnProgress | None, /) -> Awaitable[bytes]:
         """Return the encoded result of a request that is not answered with items."""
@@ -55,7 +58,7 @@ class Operations:
         return self._area(request.op.rules.area).items(request, on_progress)
 
     def shut_down(self) -> None:
-        """Tell the areas that hold something for clients, and therefore have this method, that the node will stop."""
+        """Tell the areas that the node will stop. Only areas that hold resources, such as locks, have ``shut_down``."""
         for area in self._areas.values():
             if hasattr(area, "shut_down"):
                 area.shut_down()

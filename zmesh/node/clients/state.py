@@ -37,7 +37,7 @@ class StateOperations:
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         given = decode(request.payload, type=StateArguments)
-        # The reads are exactly the operations that a client may always send again.
+        # An operation is a read if and only if it is always safe to resend.
         carry_out = self._read if request.op.rules.resend is ResendRule.ALWAYS else self._write
         with _sending_states():
             return encode(await carry_out(request.op, request.function, given))
@@ -86,7 +86,10 @@ class StateOperations:
                     yield encode(value)
 
     def _watch(self, request: Request) -> AsyncGenerator[Any]:
-        """Open a watch without a timeout. The client applies that, because only it knows when its reader waits."""
+        """Open a watch that never times out.
+
+        The client enforces the watch's timeout, because only the client knows when its reader is waiting.
+        """
         given = decode(request.payload, type=StateArguments)
         key = request.function
         match request.op:
@@ -102,7 +105,11 @@ class StateOperations:
 
 @contextmanager
 def _sending_states() -> Iterator[None]:
-    """Encode the states of a ``ConcurrentWrites``, because a ``Failure`` carries only strings, bytes and numbers."""
+    """Prepare a ``ConcurrentWrites`` error that is raised in the block for sending to the client.
+
+    Errors are sent as a ``Failure``, which carries only strings, bytes and numbers. So the error's conflicting states
+    are replaced by their encoded form.
+    """
     try:
         yield
     except ConcurrentWrites as error:

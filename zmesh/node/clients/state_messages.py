@@ -19,7 +19,11 @@ MIN_NODE_WAIT_S: Final = 2.0
 
 
 class StateArguments(Struct, omit_defaults=True):
-    """The arguments of a backend's method. The local backend checks the ones of type ``Any``."""
+    """The arguments of any operation on shared state or a lock. Each operation uses only some of the fields.
+
+    Most fields are passed on to a method of the node's ``LocalState`` (see ``state.py``). Fields of type ``Any`` are
+    not validated when they are decoded, because that method validates them.
+    """
 
     kind: ItemKind = ItemKind.COUNTER
     name: bytes | None = None
@@ -35,9 +39,9 @@ class StateArguments(Struct, omit_defaults=True):
     timeout_s: float | None = None
     """None selects the operation's default."""
     pid: int = 0
-    """The process that asks for a lock."""
+    """The process id of the client that asks for a lock."""
     is_lost: bool = False
-    """The lock that is released was lost before."""
+    """When a lock is released, whether the client had already lost it."""
 
 
 def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:

@@ -18,7 +18,7 @@ _BATCHES: Final = Decoder(list[PublishBatch])
 
 
 class TopicOperations:
-    """The ``Area`` of the operations that begin with ``topic.``."""
+    """Carries out the requests of clients whose operation begins with ``topic.``. Implements ``Area``."""
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
         self._topics = LocalTopics(reference)
@@ -37,7 +37,10 @@ class TopicOperations:
         return b""
 
     async def _publish_many(self, batches: list[PublishBatch]) -> bytes:
-        """Each batch is authorized, and fails, on its own."""
+        """Publish several batches, each of which is authorized separately and can fail without affecting the others.
+
+        Returns the encoded list of ``(index, Failure)`` for the batches that failed, or empty bytes if none did.
+        """
         failures = []
         for index, batch in enumerate(batches):
             try:

@@ -1,8 +1,8 @@
 """Decides who may connect to this node, and reports clients that may not.
 
-ZeroMQ asks the ``ZapHandler`` (ZeroMQ RFC 27) about every new connection. It looks in the ``AllowList`` of nodes with a
-verified certificate, which came from a membership view or a handshake. ``ListenerMonitor`` reports connections that
-fail before that.
+ZAP is the ZeroMQ Authentication Protocol (RFC 27). ZeroMQ asks the ``ZapHandler`` about every new connection, and the
+handler looks up the client's key in the ``AllowList``. That list has the nodes with a verified certificate, which came
+from a membership view or a handshake. ``ListenerMonitor`` reports connections that fail before ZAP is asked.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class AllowList:
             callback(admitted)
 
     def admit_by_statement(self, alive: Alive, verifier: Verifier, now_ms: int) -> None:
-        """Admit a member whose statement was signed under this certificate. Raises ``CertificateRefused``."""
+        """Admit a member by the certificate in its signed ``Alive`` statement. Raises ``CertificateRefused``."""
         admitted = self._by_name.get(alive.node_id)
         if admitted is None or admitted.certificate != alive.certificate:
             verified = verifier.verify(alive.certificate, now_ms)
@@ -112,9 +112,9 @@ class AllowList:
     def check_key(self, verified: VerifiedCertificate) -> None:
         """Raise ``CertificateRefused`` if the key belongs to a node of another machine.
 
-        This is only needed if the connection has not proved the key. The authority certifies a key only with such a
-        proof. But a machine can certify any key for a name below its own, and messages of the key's owner would then
-        count as coming from that name.
+        The check is needed only if no connection has proved that the node owns the key. The CA demands such a proof
+        before it certifies a key. But a machine "web" can itself certify any key for a name such as "web/2". Without
+        this check, messages from the key's real owner would then be attributed to "web/2".
         """
         holder = self._by_key.get(verified.curve_public)
         if holder is None or "/" not in verified.name:
@@ -305,6 +305,7 @@ class ZapHandler:
             self._settle([held for held in self._held if held.key == admitted.curve_public])
 
     def _settle(self, settled: list[_HeldRequest]) -> None:
+        """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
         for held in settled:
             self._held.remove(held)
             admitted = self.allowed.by_key(held.key)
@@ -333,6 +334,7 @@ class ZapHandler:
                 f"a connection used the unknown ZAP (ZeroMQ authentication) domain {domain!r}",
             )
         key = _in_z85(frames[8])
+        # The introduction port accepts any key, because unknown nodes present their certificates there.
         if domain == ZAP_DOMAINS[0]:
             return self._accept(address, key)
         admitted = self.allowed.by_key(key)
@@ -397,7 +399,11 @@ MAX_UNFINISHED: Final = 256
 
 
 def addresses_beside(address: str) -> tuple[str, ...]:
-    """The address itself, or all addresses of this machine if it is one: a local node may use any of them."""
+    """Return the addresses that a node at ``address`` may also connect from.
+
+    For an address of this machine, those are all of this machine's addresses. Otherwise it is only ``address``
+    itself.
+    """
     own = ("127.0.0.1", "::1", *(each.partition("%")[0] for each in usable_addresses()))
     return own if address.partition("%")[0] in own else (address,)
 

@@ -65,7 +65,10 @@ class DialBackService:
         self._relay_port_offset = 0
 
     def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
-        """Answer the question of an admitted node, now or later. An inconclusive check reports no failure."""
+        """Answer an admitted node that asks to be dialled back, or asks to use this node as a relay.
+
+        ``reply`` is called at once, or when the check has finished. An inconclusive check reports no failure.
+        """
         contact = request.contact
         offers = self._membership.record.relay_part == RelayPart.OFFERS
         if request.question == RelayQuestion.RELAY:
@@ -83,6 +86,7 @@ class DialBackService:
             if (result.may_be_busy and is_connected) or (result.failure and self._lateness.defers("answer")):
                 reply(DialBack(offers_relay=offers))
                 return
+            # An address that accepts connections but does not answer gets several chances before it counts as failed.
             times = self._busy.pop(contact.node_id, 0) + 1
             if result.may_be_busy and times < MAX_BUSY_CHECKS and len(self._busy) < MAX_UNREACHED:
                 self._busy[contact.node_id] = times
@@ -133,6 +137,7 @@ class DialBackService:
         )
 
     def _open_port(self) -> int:
+        """Open this node's relay port. Returns its offset from the node's first port, or 0 if none is free."""
         offset = self._thread.open_port()
         own = self._membership.record.node_id
         self._relay_port_offset = offset
@@ -145,7 +150,10 @@ class DialBackService:
         return offset
 
     def _relays_for(self, contact: Contact) -> Iterator[Contact]:
-        """The relays that this node can dial: first those that the node has already, and then this node's own."""
+        """Yield relays to suggest to ``contact``, all of which this node can dial directly.
+
+        The relays that ``contact`` already uses come first, then those that this node uses, and then any others.
+        """
         members = self._membership.view.members
         own = self._membership.record
         used = [via.relay for via in (*relays_of(contact), *own.via)]
@@ -167,9 +175,10 @@ class DialBackService:
         )
 
     def confirm_path(self, contact: Contact) -> bool:
-        """Keep the direct route to a node with relays, unless a check fails. Returns False if none can run now.
+        """Check that the direct route to a node with relays still works. Returns False if no check can start.
 
-        A node often takes a relay for only one peer, and the others should not all move to that relay and back.
+        The route is kept unless the check fails. A node often needs a relay for only one peer, and its other peers
+        should not all move to that relay and back.
         """
 
         def checked(result: DialResult) -> None:

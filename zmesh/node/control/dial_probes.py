@@ -1,4 +1,4 @@
-"""Checks whether a node can be dialled directly: for one that asks, and for one that is reached through a relay.
+"""Checks whether a node can be dialled directly, that is, without a relay.
 
 An open port is not enough, since another machine may have the same private address. So the node must answer a
 handshake there, and then its other three ports must be open too.
@@ -35,7 +35,7 @@ Address = tuple[str, int]
 
 
 class DialResult(Struct, frozen=True):
-    """Where the node has answered, or else why it has not."""
+    """The result of a check: the address at which the node answered, or else None and the reason for the failure."""
 
     address: Address | None
     failure: str = ""
@@ -101,7 +101,10 @@ class DirectChecks:
         return True
 
     def join(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
-        """Like ``check``, but share a running check of the same contact. Repeated restarts would never finish."""
+        """Like ``check``, but share a running check of the same contact instead of restarting it.
+
+        A check that callers kept restarting would never finish.
+        """
         running = self._checks.get(contact.node_id)
         if running is None or running.contact != contact:
             return self.check(contact, wait_s, done)
@@ -153,6 +156,7 @@ class DirectChecks:
         self._probes.probe(key, ControlAddress(host, min(port, 65_535), b""))
 
     def _probed(self, key: str, outcome: ProbeOutcome) -> None:
+        """Take the next step after a port probe: a handshake for the first port, and else a probe of the next port."""
         if key not in self._of_probe:
             return
         check, address, port_offset = self._of_probe.pop(key)
@@ -172,6 +176,7 @@ class DirectChecks:
             self._end(check, address)
 
     def _answered(self, dial: int, address: Address, frame: bytes) -> None:
+        """Handle the answer to a handshake. If the expected node has answered, go on to probe its second port."""
         check = self._of_dial.pop(dial)
         self._dials.close(dial)
         try:

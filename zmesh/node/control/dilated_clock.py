@@ -8,7 +8,8 @@ from typing import Final, Literal, TypeVar
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
-# The shortest timeouts of the control plane are about a second, and cover a handshake with dozens of wake-ups.
+# The clock runs at normal speed up to this scheduling latency. The limit is low because the control plane's shortest
+# timeouts are about a second, and must cover a handshake with dozens of wake-ups.
 TOLERATED_LATENCY_S: Final = 0.01
 # The CPUs count as contended from this fraction of the tolerated latency. Below it, they do not explain late timers.
 CONTENDED_SHARE: Final = 0.1
@@ -96,10 +97,12 @@ class DilatedClock:
         self._sampled_at += elapsed_s
         sample_s = self._sample_latency_s()
         delay_s = take_delay_s()
+        # Under contention, late timers count too: a delay of ``LATE_S`` is equivalent to the tolerated latency.
         if sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S:
             sample_s = max(sample_s, TOLERATED_LATENCY_S * delay_s / LATE_S)
         sample_s = min(sample_s, MAX_SLOWDOWN * self._tolerated_s)
         half_life_s = RISE_HALF_LIFE_S if sample_s > self._latency_s else FALL_HALF_LIFE_S
+        # Move the average towards the sample, halving the distance once per half-life.
         self._latency_s = sample_s + (self._latency_s - sample_s) * 0.5 ** (elapsed_s / half_life_s)
         slowdown = max(self._latency_s / self._tolerated_s, 1.0)
         if slowdown == self.slowdown:
@@ -122,8 +125,9 @@ class DilatedClock:
 class Lateness:
     """Defers tests of paths, and their consequences, while the control thread's timers are late for any reason.
 
-    To a late node, working paths look broken, and each test or relay makes it later. The ``DilatedClock`` does not
-    prevent that if there are enough CPUs, and the thread waits for the interpreter lock or has a backlog of its own.
+    When a node's own timers are late, working paths look broken to it. Testing those paths or setting up relays would
+    then delay the node even more. The ``DilatedClock`` prevents that only if CPUs are scarce. This class also covers a
+    thread that waits for the interpreter lock, or that has a backlog of its own.
     """
 
     def __init__(self, real_clock: Callable[[], float], timeout_scale: float = 1.0) -> None:
@@ -136,7 +140,11 @@ class Lateness:
         self._allowed_at: dict[RepairStep, float] = {}
 
     def measure(self, wait: Callable[[float], T], until: float) -> T:
-        """Call ``wait`` with the time left ``until`` a deadline. Work between two waits delays timers as well."""
+        """Call ``wait(timeout_s)`` with the time that is left ``until`` a deadline, and record any delay.
+
+        The delay is the time since the previous wait ended, or should have ended. It therefore includes both a late
+        wake-up and the work between the two waits.
+        """
         now = self._clock()
         if now - self._woke_at > LATE_S:
             # A single delay, such as a suspension, is no overload.
@@ -154,7 +162,7 @@ class Lateness:
         return longest_s
 
     def defers(self, step: RepairStep) -> bool:
-        """Whether to leave this step out now. While the thread is late, each is allowed once in ``DEFER_S``."""
+        """Return whether to skip this step now. While the thread is late, a step is allowed once per ``DEFER_S``."""
         now = self._clock()
         if now < self._late_since or now - self._delayed_at > CALM_S * self._scale:
             return False

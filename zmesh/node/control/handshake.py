@@ -1,8 +1,12 @@
 """Handshakes and enrolments over ZeroMQ, by which nodes meet that do not know each other's keys.
 
+In a *handshake*, two nodes exchange their certificates and addresses. It takes place on the *introduction port*, the
+first of a node's ports. That port uses the *gate key*, a CURVE key that the whole mesh shares, so a node can connect
+without knowing who listens there. In an *enrolment*, a new machine redeems an invitation for its first certificate.
+
 ``HandshakeServer`` answers on this node's introduction port. ``HandshakeClient`` connects to those of other nodes, as
-decided by the protocol core (``zmesh/registry/protocol/handshake.py``). With ``enrol``, a new machine asks the
-authority to make it a member.
+decided by the protocol core (``zmesh/registry/protocol/handshake.py``). One such attempt is a *dial*. The function
+``enrol`` performs an enrolment.
 """
 
 from __future__ import annotations
@@ -164,7 +168,7 @@ class HandshakeServer:
         returns the incarnation in which a node has left or died, or 0.
         """
         self._ended_in = ended_in
-        # This maps each ephemeral machine to the hash of its keys, and to the node of it that was met last.
+        # This maps each ephemeral machine's name to the hash of its keys and the contact of its latest node.
         self._ephemeral: dict[str, tuple[bytes, Contact]] = {}
         self._answer_question = answer_question
         self._rulings = rulings
@@ -351,9 +355,9 @@ class HandshakeServer:
         return is_withdrawn(label, authority.inventory_records(), self._rulings)
 
     def _is_taken(self, name: str, holder: bytes) -> bool:
-        """Whether another machine has this name.
+        """Whether a machine with keys other than ``holder`` has this name.
 
-        Another holder of the authority may have assigned it, and it may be offline.
+        Another CA may have assigned the name to a machine that is offline now, so the stored members are checked too.
         """
         member = next((each for each in self._members().values() if each.node_id.partition("/")[0] == name), None)
         try:
@@ -950,8 +954,9 @@ def enrol(
     find the cause of a failure, and ends early if ``is_abandoned`` becomes true. Raises ``InvitationError`` with the
     authority's reason, or with the failure at each address.
 
-    The ``spare`` addresses are asked if those are silent: a server in a cloud does not know its public address. They
-    may lead to other members, so a refusal there is not final. See ``Authority.enrol`` for ``needs_name``.
+    The ``spare`` addresses are asked if the invitation's addresses are silent, which happens when a server in a cloud
+    does not know its public address. Spare addresses may lead to other members, so a refusal there is not final. See
+    ``Authority.enrol`` for ``needs_name``.
     """
     request = make_request(invitation, name, keys)
     question = Enrol(

@@ -1,4 +1,9 @@
-"""Reports members to the rest of the process, with one notice for each change, once all its details are known."""
+"""Reports changes of members to the rest of the process, with one notice per change.
+
+Three facts about a member arrive separately. Its *statement* (``Alive``) is a short signed claim that it is running.
+Its *record* (``NodeRecord``) is its full description, including its agents. Its *route* is the address at which this
+node reaches it. ``MemberNotices`` holds a notice back until it has the facts that the notice needs.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +42,9 @@ class MemberNotices:
 
     The protocol reports a member's statement first, and its record later. A route to the member may be found before or
     after both. A ``PeerNotice`` is sent when all three are known, and has the member's state at that time. A member
-    that dies or leaves before that is never reported. In a wide mesh, routes are only found when they are needed. So
-    the notice does not wait for a route there, and a second notice (CHANGED) follows when the route is found.
+    that dies or leaves before that is never reported. In a *wide* (large) mesh, routes are only found when they are
+    needed. So the notice does not wait for a route there, and a second notice (CHANGED) follows when the route is
+    found.
     """
 
     def __init__(
@@ -49,7 +55,7 @@ class MemberNotices:
         is_wide: Callable[[], bool],
         size: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` is that of the view."""
+        """``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` returns the member count."""
         self._route_of = route_of
         self._fingerprint_of = fingerprint_of
         self._notify = notify
@@ -93,7 +99,7 @@ class MemberNotices:
             self._send_notice(kind, member.announced, reason, has_ended=has_ended)
 
     def record(self, alive: Alive, data: bytes) -> None:
-        """Handle the record for this statement. Raises ``ProtocolViolation`` if it belongs to another one."""
+        """Handle a member's encoded record. Raises ``ProtocolViolation`` if the record does not match ``alive``."""
         member = self._members.get(alive.node_id)
         if member is None:
             return
@@ -128,6 +134,7 @@ class MemberNotices:
             self._send_notice(MemberEventKind.CHANGED, member.announced, f"now reached {_describe(route)}")
 
     def _record_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
+        """Store an event until ``settle`` can report it. Only a restart replaces an event that is already pending."""
         if member is None:
             member = self._members[alive.node_id] = _KnownMember(alive)
         if member.alive.incarnation != alive.incarnation or member.alive.record_hash != alive.record_hash:
@@ -170,10 +177,10 @@ def _describe(route: ControlAddress | None) -> str:
 
 
 def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
-    """Whether to report a route with the earlier record: the new one may have to come by that route, which is slow.
+    """Whether to report a member's new route together with its previous record, without waiting for the new record.
 
-    That applies to new relays, and to new connections after a change of this node's network. It is safe because a
-    node keeps its ports until it restarts.
+    The new record may have to arrive over that very route, which is slow. This applies to new relays, and to new
+    connections after a change of this node's network. It is safe because a node keeps its ports until it restarts.
     """
     is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
     return is_same_start and route is not None and route.path != DIRECT

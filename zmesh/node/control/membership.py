@@ -215,7 +215,7 @@ class MembershipDriver:
         since = self.machine.silent_since(node_id)
         if since is None:
             return max(heard_ms or 0, self._confirmed_ms) or None
-        # Until this node began to monitor it, the other observers vouched for it.
+        # Until this node began to monitor the member, the member's other observers vouched for it.
         since_ms = now_ms() - round(1000 * (self._clock() - since))
         return heard_ms and max(heard_ms, min(since_ms, self._confirmed_ms))
 
@@ -311,6 +311,7 @@ class MembershipDriver:
             self._recheck_relay(sender)
 
     def _is_held_for_batch(self, sender: str, message: MembershipMessage) -> bool:
+        """Offer a request to join to the ``JoinBatcher``. Returns True if it holds the message for a later batch."""
         alive = message.alive if isinstance(message, Hello | ViewRequest) else None
         if isinstance(message, Hello | ViewRequest) and alive and self._asks_to_join(alive, message):
             is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
@@ -323,6 +324,7 @@ class MembershipDriver:
         return False
 
     def _asks_to_join(self, alive: Alive, message: Hello | ViewRequest) -> bool:
+        """Whether the message comes from a lone node that wants to become a member."""
         if isinstance(message, Hello):
             return message.size == 0 and self.machine.state.is_new(alive)
         return self.machine.is_alone(alive, message.digest)
@@ -448,7 +450,11 @@ class MembershipDriver:
         self._meet(contact, is_in_burst=self._join_batcher.is_in_burst(contact.node_id))
 
     def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
-        """Route a member without a direct route through a relay at once: a handshake takes many round trips."""
+        """Route a member that has no direct route through one of its relays, without waiting for a handshake.
+
+        A handshake takes many round trips. The chosen relay is this node itself, or one that it is connected to
+        directly.
+        """
         member = self.view.members.get(contact.node_id)
         own = self.record.node_id
         current = self._links.connected_route(contact.node_id)
@@ -466,7 +472,9 @@ class MembershipDriver:
         self._notices.unreachable(node_id)
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         member = self.machine.view.members.get(node_id)
-        # A node that is taken for dead keeps greeting this one, which may have been stalled at the first failure.
+        # Ignore the failure if the member has a new contact by now. Failures for non-members count too, unless they are
+        # connected: a node that was declared dead keeps greeting this one, which may have been stalled at the first
+        # failure.
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
             return
@@ -583,7 +591,7 @@ class MembershipDriver:
             self._returning[node.node_id] = self._clock() + DRAIN_S
 
     def _expelled(self, node: AdmittedNode, reason: str) -> None:
-        """Cut off a revoked node. The ruling, which may still be in transit, gives it the reason."""
+        """Disconnect a revoked node. The connection lingers, so that the node can still receive its revocation."""
         node_id = node.node_id
         self.plane_state.expelled[node_id] = None
         self._returning.pop(node_id, None)
@@ -732,6 +740,7 @@ class Outgoing:
                 return
         else:
             self._sent += 1
+            # Number the kind, so that this message does not replace a waiting message of the same type.
             kind = f"{kind} {self._sent % DISTINCT}"
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 

@@ -61,6 +61,8 @@ MAX_REPORTS: Final = 16
 
 
 class _Question(Struct):
+    """An open request to a peer, which is sent as part of a handshake."""
+
     contact: Contact
     kind: RelayQuestion
     since: float
@@ -148,9 +150,11 @@ class NatTraversal:
         if is_member and contact.node_id not in view.neighbours(own.node_id):
             # This peer is not expected to send heartbeats to this node, so its silence would prove nothing.
             return
+        # If the peer saw this node at an address that is not one of its own, a NAT has translated the address.
         is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
         wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
         if is_member:
+            # A member connects with its next heartbeat, so wait for that too. A large mesh may skip some heartbeats.
             beats = 1 if view.is_small_mesh or is_behind_nat else 1 + MAX_PAUSE
             wait_s += beats * self._membership.machine.interval_s
         self.watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
@@ -158,7 +162,7 @@ class NatTraversal:
             self._take_relay_early(contact)
 
     def _share_relay(self, contact: Contact) -> None:
-        """Open a tunnel to a relay of this machine as soon as it knows this node, without waiting for its offer."""
+        """If other nodes of this machine use ``contact`` as a relay, open a tunnel without waiting for its offer."""
         offset = self._shared_offsets.pop(contact.node_id, 0)
         route = self._links.route_of(contact.node_id)
         if offset and route is not None and not route.path.relay:
@@ -266,6 +270,7 @@ class NatTraversal:
         return question.since + wait_s * self._settings.timeout_scale
 
     def handle_timeout(self) -> None:
+        """Act on the peers that have not connected back in time, and send or expire the open questions."""
         now = self._clock()
         for node_id, (due, since_ms, contact) in list(self.watched.items()):
             if due > now:
@@ -322,6 +327,7 @@ class NatTraversal:
             self._do(self._selector.suspect_unreachable(now, contact))
 
     def _is_heard(self, node_id: str) -> bool:
+        """Whether the node was heard within the last two heartbeat intervals plus one second."""
         return now_ms() - self._membership.heard_ms.get(node_id, 0) < 2000 * self._membership.machine.interval_s + 1000
 
     def _candidates(self) -> Iterator[Contact]:

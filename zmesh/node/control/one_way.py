@@ -55,7 +55,7 @@ class OneWayDetector:
         return True
 
     def report(self, contact: Contact) -> None:
-        """Report a node that cannot be dialled, if it is heard, and not only by its last frames before it left."""
+        """Report a node that cannot be dialled, provided that its frames still arrive and it has not just left."""
         node_id = contact.node_id
         first = contact.introduction_port
         if self._heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
@@ -85,7 +85,7 @@ class OneWayDetector:
         self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
 
     def member_gone(self, node_id: str, *, has_left: bool, has_ended: bool) -> None:
-        """Handle a member that has died or left. ``has_ended``: see ``MemberEvent``."""
+        """Handle a member that has died or left. ``has_ended`` is true if its process is known to have ended."""
         if has_left:
             self._left_at_ms[node_id] = now_ms()
         if has_ended:

@@ -105,6 +105,7 @@ class PathRepair:
         relays = {via.relay for via in (*own.via, *(relays_of(target) if target else ()))}
 
         def rank(record: NodeRecord) -> tuple[bool, ...]:
+            # False sorts first, so each element is a drawback, and the worst one comes first.
             return (
                 record.node_id in silent,
                 self._links.connected_route(record.node_id) is None,

@@ -76,7 +76,7 @@ class MemberRulings:
     def refresh(self) -> tuple[bytes, ...]:
         """The rulings that other processes of this machine have stored since the last call.
 
-        Also stores those that the disk has refused before.
+        If an earlier attempt to store rulings has failed, this method also retries it.
         """
         if self._is_stored:
             return self._try_storing(self._rulings.refresh) or ()
@@ -118,7 +118,7 @@ class RulingEnforcer:
         self._rulings = rulings
         self._notify = notify
         self._revoked = rulings.revoked()
-        # The process has read the policy and the roles itself at its start.
+        # The initial policy and roles count as reported, because the node reads them itself when it starts.
         self._reported_policy = rulings.policy_notice()
         self._reported_roles = rulings.role_changes()
         # The digest of the rulings that are in effect. Other threads read it.
@@ -133,7 +133,7 @@ class RulingEnforcer:
         self.applied_digest = self._rulings.digest
 
     def _report_reinstated(self) -> None:
-        """Report reinstated machines. Later changes of the same machine are reported again."""
+        """Report reinstated machines. ``settle`` lets a later revocation or reinstatement be reported again."""
         before = self._revoked
         self._revoked = self._rulings.revoked()
         for name in sorted(before - self._revoked):

@@ -1,4 +1,4 @@
-"""``ShortageMonitor``: notices that this node lacks file descriptors or CPU time, and says so."""
+"""``ShortageMonitor``: detects and reports that this node lacks file descriptors or CPU time."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ FILES_RECOVERED_SHARE: Final = 0.8
 
 
 class ShortageMonitor:
-    """Reports ``no_more_files`` and ``overloaded``, and guards the node's ports. Used on the control thread.
+    """Reports the incidents ``no_more_files`` and ``overloaded``. Used on the control thread.
 
     A node without descriptors cannot answer ``zmesh doctor``, and its peers would blame a firewall. So the node puts
-    its shortage into its record, which spreads over the connections that are open already.
+    its shortage into its membership record, which spreads over the connections that are open already. A
+    ``ListenerGuard`` pauses the node's listening ports while no descriptor is free.
     """
 
     def __init__(self, incidents: IncidentLog, node_id: str, bound: BoundSockets, least_wait_s: float) -> None:
@@ -36,14 +37,18 @@ class ShortageMonitor:
         self.present = Shortage.NONE
 
     def check(self, now: float, slowdown: float) -> None:
-        """Call this at each idle check, with the real time."""
+        """Update ``present``. Call this periodically, with the real time and the ``DilatedClock``'s slowdown."""
         self._overload.check(now, slowdown)
         cpu = Shortage.CPU if self._overload.explains_lateness else Shortage.NONE
         self.present = self._check_files() | cpu
         self._incidents.diagnose_again()
 
     def announced(self, *, is_small_mesh: bool) -> Shortage:
-        """The shortages that go into the node's record. In a large mesh, announcing an overload would worsen it."""
+        """Return the shortages that go into the node's record.
+
+        A CPU shortage is included only if it lasts and the mesh is small. In a large mesh, spreading the changed record
+        would worsen the overload.
+        """
         if is_small_mesh and self._overload.is_lasting:
             return self.present
         return self.present & Shortage.FILES
@@ -52,6 +57,7 @@ class ShortageMonitor:
         self._guard.close()
 
     def _check_files(self) -> Shortage:
+        """Begin or end the incident ``no_more_files``, and return whether descriptors are short."""
         self._guard.check()
         is_paused = self._guard.is_paused
         share = FILES_RECOVERED_SHARE if self.present & Shortage.FILES else FILES_LOW_SHARE

@@ -1,8 +1,10 @@
 """Backs up all that a machine stores for a mesh, while its nodes run (docs/design/11-state-files.md).
 
-The journals of all nodes are copied as they were at one moment, as if the power had failed then. Otherwise a message
-that moves from one node of the machine to another could be in neither copy. A running node copies its own journals, and
-holds its commits until all have finished. Other journals are copied from outside, and must not change meanwhile.
+A *journal* is one of a node's SQLite files. The journals of all nodes are copied as they were at one moment, as if the
+power had failed then. Otherwise a message that moves from one node of the machine to another could be in neither copy.
+
+A running node copies its own journals on request (see ``file_service.py``), and pauses its commits until all nodes have
+finished. This process copies the remaining journals itself, and starts again if one of them changes meanwhile.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from zmesh.state.backup import purge_raft_copy
 
 # A system without Unix sockets has regular files in their place.
 SOCKET_FILES: Final = () if HAS_UNIX_SOCKETS else ("clients", "door", "files")
-# The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
+# Files that match these patterns are left out. All others are stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
     *SOCKET_FILES,
     "*.address",
@@ -55,7 +57,7 @@ TRANSIENT: Final = (
 JOURNALS: Final = "nodes/*/*.sqlite"
 # An attempt fails if a node starts or stops during it.
 ATTEMPTS: Final = 3
-# A node that does not answer within this time hardly writes either, so its journals are copied from outside.
+# A node that does not answer within this time is unlikely to be writing, so this process copies its journals itself.
 GREETING_S: Final = 3.0
 
 
@@ -122,7 +124,10 @@ def _check_target(target: Path, directory: Path) -> None:
 
 @contextmanager
 def _backup_lock(directory: Path) -> Iterator[None]:
-    """Exclude other backups, whose copies would wait for ours, and remove what killed ones have left."""
+    """Hold the machine's backup lock, and delete the partial copies of backups that were killed.
+
+    Concurrent backups are refused, because their copies would have to wait for each other.
+    """
     lock = FileLock(directory / "backup.lock")
     if not lock.try_acquire():
         raise UsageError("another backup of this machine is in progress: try again when it has finished")
@@ -177,7 +182,7 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
         file = stack.enter_context(open(new, "wb", opener=open_private))
         writer = BackupWriter(file, header, key)
         count = 0
-        # The other files come first: what they say of a journal must not be ahead of it.
+        # Copy the other files first, so that they never refer to a newer state of a journal than the backup has.
         for path, source in _other_files(keystore, directory):
             _add(writer, directory, path, source)
             count += 1
@@ -207,7 +212,11 @@ def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) ->
 
 
 def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """All files but the journals. They are replaced atomically, except for the audit log, which is locked."""
+    """Yield the path and an open stream of each file that is not a journal.
+
+    Most of these files are only ever replaced atomically, so they are safe to read. The audit log is read under its
+    lock.
+    """
     audit = keystore.audit()
     logged = {}
     if audit.directory.is_dir():
@@ -223,7 +232,10 @@ def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, Bi
 def _copy_journals(
     keystore: Keystore, directory: Path, work: Path, stack: ExitStack, timeout_s: float
 ) -> dict[Path, Path]:
-    """The copy of each journal, all of one moment. They are deleted when the stack ends."""
+    """Copy all journals as of one moment, and return a map from each journal to its copy.
+
+    The copies are deleted when ``stack`` is closed. Raises ``_Disturbed`` if the copies may be inconsistent.
+    """
     clients, silent = _connect(keystore, directory, stack, timeout_s)
     journals = sorted(directory.glob(JOURNALS))
     copies: dict[Path, Path] = {}
@@ -233,11 +245,13 @@ def _copy_journals(
         if name:
             copies[path] = work / name if (work / name).exists() else path.with_name(name)
             continue
+        # No node has offered to copy this journal. Copy it here, and check below that it has not changed.
         unchanged[path] = _stamp(path)
         copies[path] = work / f"{number}.sqlite"
         for source, copy in _with_logs(path, copies[path]):
             with suppress(FileNotFoundError):
                 shutil.copyfile(source, copy)
+    # Each node completes its copies and pauses its commits. Only when all have paused are they released.
     for client in clients.values():
         client.ask(FinishCopies(), None)
     released: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
@@ -290,6 +304,7 @@ def _connect(
 
 
 def _with_logs(path: Path, copy: Path) -> list[tuple[Path, Path]]:
+    """Return the (original, copy) paths of a journal and of its write-ahead log."""
     return [(with_suffix_added(path, suffix), with_suffix_added(copy, suffix)) for suffix in ("", "-wal")]
 
 

@@ -1,4 +1,8 @@
-"""The dead letters of the whole mesh, for ``zmesh dead-letters --everywhere``."""
+"""Lists, replays and purges the dead letters of the whole mesh, for ``zmesh dead-letters --everywhere``.
+
+A *dead letter* is a durable message whose delivery has been given up. It stays in a node's journal until an operator
+replays or purges it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Cause, Unreached
 
-MAX_LISTED: Final = 10_000  # Each node gets an equal share of a list, so its size does not grow with the mesh.
+# One listing has at most this many dead letters, however large the mesh is. Each node gets an equal share.
+MAX_LISTED: Final = 10_000
 PART_BYTES: Final = INLINE_BYTES - 64  # Each part of an answer is one record.
 EARLIER_VERSION_DETAIL: Final = "runs an older version: run the command on that machine, without --everywhere"
 TRUNCATED_DETAIL: Final = (
@@ -50,7 +55,11 @@ DeadLettersPart = AuditReport
 
 
 class JournalResult(Struct, array_like=True, frozen=True):
-    """How many dead letters the journal of a node has, or has replayed or purged. A list also has the oldest ones."""
+    """The result of an action on one node's journal.
+
+    ``count`` is the number of dead letters that were found, replayed or purged. For the action "list", ``letters`` has
+    the oldest of them.
+    """
 
     node_id: str
     count: int = 0
@@ -62,8 +71,9 @@ class JournalResult(Struct, array_like=True, frozen=True):
 class MeshDeadLetters:
     """Lists, replays and purges dead letters on all nodes, and serves such requests. Used on the event loop's thread.
 
-    Each node acts on its own journal. The first running node of a home directory, by name, also acts on the journals of
-    the stopped ones, such as former workers. If none is running, the command's own client does.
+    Each node acts on its own journal. Stopped nodes, such as former workers, have journals too. Those are handled by
+    the running node whose name sorts first in the same home directory or, if no node runs there, by the command's own
+    client.
     """
 
     def __init__(
@@ -89,7 +99,11 @@ class MeshDeadLetters:
     async def ask(
         self, action: str, node_id: str, letters: list[int], timeout_s: float
     ) -> tuple[list[JournalResult], list[Unreached]]:
-        """Send an ``AskDeadLetters``. Returns the results, and the nodes whose results are missing or incomplete."""
+        """Ask the mesh to "list", "replay" or "purge" dead letters.
+
+        ``node_id`` selects one node's journal, and ``letters`` selects dead letters by number. Empty values select all.
+        Returns the results, and the nodes whose results are missing or incomplete.
+        """
         own = self._runtime.node_id
         records = [
             record for record in self._registry.table.present_records() if not record.client or record.node_id == own
@@ -111,6 +125,7 @@ class MeshDeadLetters:
             lambda record: [JournalResult(record.node_id, cause="not_asked", detail=NOT_ASKED)],
         )
         results = [result for answer in answers for result in answer]
+        # If there is a result for the requested node, the failures of other nodes do not matter.
         named = [result for result in results if result.node_id == node_id]
         failed = [
             Unreached(result.node_id, result.cause, result.detail) for result in named or results if result.detail
@@ -180,7 +195,10 @@ class MeshDeadLetters:
         return results
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
-        """The nodes for which this one answers, each with its file if it is stopped. Blocks."""
+        """Return the journals that this node handles, by node name, limited to ``wanted`` unless that is "". Blocks.
+
+        The value is the file's path for a stopped node, and None for this node's own open journal.
+        """
         own = self._runtime.node_id
         is_first = min((node.node_id for node in self._home.local_nodes()), default=own) == own
         journals: dict[str, Path | None] = {own: None}

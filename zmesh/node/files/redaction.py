@@ -1,8 +1,13 @@
 """Removes shared values that the policy forbids from the files of this machine's stopped nodes.
 
 A running node cleans its own files (``state/weak/redaction.py``, ``state/strong/members.py``). This module applies the
-same two rules to a stopped node. A value is removed once a full replica has reported that it has the value. A replica
-of the Raft store is erased once a leader has committed a group without the node. Data that must stay is reported.
+same two rules to a stopped node:
+
+- A value of the weak store is removed once a *full replica*, a node that may store every key, has reported that it has
+  the value. Each write is identified by its *dot*, and a ``CausalContext`` is a set of dots.
+- A replica of the Raft store is erased once the Raft leader has committed a list of members without the node.
+
+Forbidden data that cannot be removed yet is reported as an incident.
 """
 
 from __future__ import annotations
@@ -91,7 +96,11 @@ class StoppedFiles:
         *,
         erases_strong: bool = False,
     ) -> Forbidden | None:
-        """Remove the forbidden values that are ``elsewhere``. Returns the rest, or None if the node has changed."""
+        """Remove the forbidden values whose dots are in ``elsewhere``, which has other nodes' writes by shard.
+
+        With ``erases_strong``, the node's Raft replica is erased too. Returns the forbidden data that remains, or None
+        if the node has started or its files have changed since it was listed.
+        """
         files = self._files(node.name)
         with self._locked(node.name) as is_locked:
             if not is_locked or self._describe(node.name) != node:
@@ -161,7 +170,8 @@ def _clean_shard(
 ) -> None:
     """Remove the forbidden items of a shard that are stored ``elsewhere``, and add the others to ``remaining``.
 
-    The dots are removed with their items. A context that covered a missing item would delete it on all other nodes.
+    The dots of removed items are also removed from the shard's causal context. If the context had the dot of a missing
+    item, all other nodes would take the item for deleted, and delete it too.
     """
     stored = shards.load_now(number)
     rows: dict[str, bytes | None] = {}
@@ -187,7 +197,10 @@ def _clean_shard(
 
 
 def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:
-    """What a machine may read with all capabilities that it may offer; None if that is everything. Blocks."""
+    """Return a predicate for the keys that a machine may read, or None if it may read all keys. Blocks.
+
+    The machine is assumed to offer every capability that the policy allows it to offer.
+    """
     # This thread needs a copy, because a policy's caches are not thread-safe.
     policy = copy(policy)
     named = dict.fromkeys(name for party in policy.parties.values() for name in party.capabilities)
@@ -317,7 +330,8 @@ class StoppedNodeCleaner:
         if not isinstance(strong, StrongService):
             # The mesh now uses etcd, which does not have the data of this file.
             return False
-        # A change of the group shows before it is committed. So the log of the first status must become committed.
+        # A change of the members shows in the status before it is committed. So check that the commit index reaches the
+        # end of the log that the first status reported, within the same term.
         first = None
         with suppress(NetworkError):
             for _ in range(2):

@@ -129,7 +129,8 @@ class OwnAddresses(Struct, frozen=True):
     """Where a node listens, and the addresses that it therefore announces.
 
     An advertised address with a port is *mapped*: a router or a container's host forwards that port to the node's first
-    one, and the following ports to the following ones.
+    port, and the next ports to the node's other ports. For example, with ``advertise`` set to example.com:9000 and a
+    ``listen_port`` of 7650, port 9000 leads to 7650, port 9001 to 7651, and so on.
     """
 
     listen_host: str
@@ -138,7 +139,7 @@ class OwnAddresses(Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """The first port at the ``hosts``."""
+        """The port that is announced with ``hosts()``: the first mapped port, or else the listening port."""
         return next((port for _, port in self.advertise if port is not None), self.listen_port)
 
     @property
@@ -154,9 +155,10 @@ class OwnAddresses(Struct, frozen=True):
         return advertised_hosts(self.listen_host, given) if is_mapped else self.on_link()
 
     def more(self) -> tuple[tuple[str, int], ...]:
-        """The other addresses of a node with a mapped one, each with its first port.
+        """Return the (host, first port) pairs that are announced besides ``hosts()``. Empty if no address is mapped.
 
-        They include the machine's own, because many routers do not forward what comes from inside.
+        They include the machine's own addresses, because many routers do not forward connections from their own
+        network.
         """
         if all(port is None for _, port in self.advertise):
             return ()
@@ -175,9 +177,10 @@ class OwnAddresses(Struct, frozen=True):
         return tuple(dict.fromkeys((*given, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
 
     def _is_behind_router(self, hosts: Sequence[str]) -> bool:
-        """Whether these advertised hosts may lead through a router, so that the machine's own are alternatives.
+        """Whether these advertised hosts may be a router's, so that the machine's own addresses should be added.
 
-        They are not if the user has chosen among the machine's addresses, by listening at one or advertising some.
+        The result is False if the user has chosen among the machine's own addresses, either by listening at one of them
+        or by advertising only some of them.
         """
         if not hosts or self.listen_host not in WILDCARDS:
             return False
@@ -188,7 +191,8 @@ class OwnAddresses(Struct, frozen=True):
 def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
     """Choose up to ``MAX_HOSTS`` addresses, keeping their order. ``interfaces`` maps each to its interface.
 
-    Networks of containers come last. Before an interface gets a second address of a kind, each gets its first.
+    Addresses of container networks are dropped first. Apart from that, every interface keeps one address of each kind,
+    such as routable IPv4, before any interface keeps a second.
     """
     seen: Counter[tuple[str, int]] = Counter()
     order: dict[str, tuple[bool, int]] = {}
@@ -378,7 +382,8 @@ class AnnouncementTracker:
         if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
             return
         if seen.mesh_id != self._mesh_id:
-            # Users are shown the first address. Every Docker host has 172.17.0.1, which identifies no machine.
+            # Users are shown the first address, so sort last any that this machine has too. For example, every Docker
+            # host has 172.17.0.1, which identifies no machine.
             stranger = replace(seen, hosts=tuple(sorted(hosts, key=_interface_addresses().__contains__)))
             if _store_if_new(self._strangers, name, stranger):
                 self._nearby(stranger)
@@ -404,6 +409,7 @@ class AnnouncementTracker:
 
 
 def _store_if_new(known: dict[str, T], name: str, report: T) -> bool:
+    """Store ``report`` unless it is unchanged or ``known`` is full. Returns whether it was stored."""
     if known.get(name) == report or (name not in known and len(known) >= MAX_KNOWN):
         return False
     known[name] = report

@@ -1,8 +1,8 @@
-"""Catalogs: servers that list nodes, a Consul or an etcd. Each node keeps an entry there, and dials the others.
+"""Discovery through a *catalog*: a Consul or etcd server in which each node registers itself and finds the others.
 
-``CatalogDiscovery`` is the same for both. The server's protocol is in a ``ServiceCatalog``: ``EtcdCatalog`` below, or
-``ConsulCatalog``. An entry expires when its node does not renew it, so a node that was killed stays listed for
-``LEASE_S``.
+``CatalogDiscovery`` has the logic that is common to both. A ``ServiceCatalog`` speaks the server's protocol:
+``EtcdCatalog`` below, or ``ConsulCatalog``. An entry expires when its node does not renew it, so a node that was killed
+stays listed for up to ``LEASE_S``.
 """
 
 from __future__ import annotations
@@ -192,6 +192,7 @@ class CatalogDiscovery:
                     await self._is_stale.wait()
 
     async def _renew(self, own: Announcement) -> None:
+        """Renew this node's entry, or register it again if it has changed or is missing from the listing."""
         async with self._writing:
             # An entry that is not listed may have been deleted, so renewing it would not be enough.
             if own == self._registered and self._is_listed:
@@ -201,6 +202,7 @@ class CatalogDiscovery:
                 self._restart_listings()
             await self._catalog.register(own)
             self._registered = own
+            # Count the registrations that have had no visible effect. A failing listing proves nothing about that.
             self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
             if self._unlisted >= MAX_UNLISTED:
                 raise Refused(
@@ -257,7 +259,7 @@ class CatalogDiscovery:
 
 # -- etcd --------------------------------------------------------------------------------------------------------------
 
-# A node's key continues with its mesh id and its name. All other keys of zmesh begin with a mesh id.
+# A node's key is "zmesh/nodes/MESH_ID/NODE_ID". It cannot collide with zmesh's other keys, which begin with a mesh id.
 PREFIX: Final = b"zmesh/nodes/"
 WATCH_RETRY_S: Final = 0.2
 

@@ -103,9 +103,11 @@ class ConsulCatalog:
                 return
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
-        """Yield the registered nodes after each change. A query blocks until the last answer's ``index`` changes.
+        """Yield the registered nodes, at once and after each change.
 
-        An answer with the same index can still differ, if the agent has lost its data in between.
+        This uses Consul's *blocking queries*: a query that passes the ``index`` of the previous answer waits until the
+        data changes. The answers are compared by content, because an agent that has lost its data can give a different
+        answer with the same index.
         """
         index = 0
         last = b""
@@ -113,6 +115,7 @@ class ConsulCatalog:
             query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
             timeout_s = self._answer_s
             if index:
+                # Allow for the wait of a blocking query, plus Consul's jitter.
                 timeout_s += WAIT_S * 17 / 16
             headers, data = await self._ask("GET", f"health/service/{SERVICE}", timeout_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
@@ -189,7 +192,7 @@ def meta_of(own: Announcement) -> dict[str, str]:
 
 
 def entries_in(url: str, data: bytes) -> Listing:
-    """Decode the instances in an answer that describe nodes. Raises ``PeerError`` if it is no answer of a Consul."""
+    """Decode the nodes in an answer, skipping invalid ones. Raises ``PeerError`` if the answer is not Consul's."""
     try:
         instances = msgspec.json.decode(data, type=list[_Instance])
     except (msgspec.DecodeError, RecursionError) as error:

@@ -1,7 +1,8 @@
 """Finds nodes by a DNS name.
 
-The name ``_zmesh._tcp.NAME`` has SRV records, with ports. Without them, the plain addresses of NAME are used, which a
-headless service of Kubernetes and a service of Docker Compose have for each of their containers.
+The SRV records of ``_zmesh._tcp.NAME`` are preferred, because they include ports. If there are none, the A and AAAA
+records of NAME are used. A headless Kubernetes service and a Docker Compose service have such a record for each
+container.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ Records = tuple[frozenset[DiscoveredNode], float]
 
 
 class NoSuchName(PeerError):
-    """A server has answered, and has no records of the kind."""
+    """A DNS server has answered that the name does not exist, or has no records of the requested type."""
 
 
 class DnsDiscovery:
@@ -213,7 +214,7 @@ async def ask_servers(
 ) -> dns.resolver.Answer:
     """The records of one kind, from the first server that answers. Raises ``PeerError``.
 
-    Each server gets a head start on the next. So one that is down costs that much, and not the whole ``timeout_s``.
+    The queries start ``HEAD_START_S`` apart, so a server that is down costs only that long instead of ``timeout_s``.
     """
     queries: list[asyncio.Task[dns.resolver.Answer]] = []
     for position, server in enumerate(resolver.nameservers):

@@ -4,10 +4,19 @@ A node announces the service ``_zmesh._tcp.local.`` with its introduction port a
 service of other nodes. Announcements are public and prove nothing: a node at a found address still has to present a
 certificate.
 
-The TXT record has ``txtvers`` (1), ``mesh`` (the mesh id), ``node`` (the node id), ``incarnation``, and ``machine``, so
-that loopback addresses are only used on the announcer's own machine. For nodes of other meshes it has ``name`` (the
-mesh's), ``alone`` (1 if no other machine has joined that mesh), and ``door`` (the port at which a machine can ask to
-join, or 0). ``client`` is 1 for a client, which is dialled only by a node that finds no other.
+The TXT record has these keys:
+
+- ``txtvers``: the version of this format, which is 1.
+- ``mesh``, ``node`` and ``incarnation``: the mesh id, the node id, and the node's incarnation.
+- ``machine``: the machine id, so that loopback addresses are used only on the announcer's own machine.
+- ``client``: 1 for a client, which is dialled only by a node that finds no other.
+- ``change``: a counter that makes an updated record differ from cached ones.
+
+Three more keys are meant for nodes of other meshes:
+
+- ``name``: the mesh's name.
+- ``alone``: 1 if no other machine has joined the mesh.
+- ``door``: the port at which a machine can ask to join, or 0.
 
 A node announces itself when it starts and when its announcement or a network link has changed, but never without a
 reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
@@ -167,7 +176,8 @@ class MdnsDiscovery:
         self._zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=_ip_version(interfaces))
         await self._zeroconf.zeroconf.async_wait_for_start()
         self._check_senders()
-        # The name contains a hash of mesh and node, so checking first whether it is taken would only cost 0.7 s.
+        # ``cooperating_responders`` skips the check whether the name is taken, which takes 0.7 s. The check is
+        # unnecessary, because the name contains a hash of the mesh and the node.
         self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
         self._tasks.supervise("mDNS announcement", self._watch_alone)
@@ -202,7 +212,7 @@ class MdnsDiscovery:
         self._resolving.clear()
 
     def _interfaces(self) -> list[str]:
-        """The interfaces of the announced addresses; all interfaces if there are none, for example behind NAT."""
+        """Return the local addresses to run mDNS on: the announced ones, or all if none of those is local (NAT)."""
         local = connected_addresses()
         chosen = [host for host in self._hosts if host in local] or local
         if not chosen:

@@ -62,15 +62,17 @@ AT_ONCE: Final = 8
 SETTLE_S: Final = 2.0
 # How often to look again for listed nodes that are not members, as after a long partition.
 RESCAN_S: Final = 15.0
-# mDNS can start late if this machine runs another node, which names all members at once. A program that ends before
-# this delay saves the start of mDNS, and the quarter of a second that its goodbye takes.
+# The start of mDNS can be delayed by this long if another node runs on this machine, because that node supplies the
+# list of members at once. A program that ends within the delay saves both starting mDNS and the quarter of a second
+# that withdrawing its announcement takes.
 MDNS_DELAY_S: Final = 0.5
 
 
 class Candidates:
-    """The nodes that were found. Dials a few of those that are not members: one that answers knows the others.
+    """Tracks the discovered nodes, and dials a few *strangers*: discovered nodes that are not members yet.
 
-    If each node dialled all that it finds, a hundred nodes that start together would make ten thousand handshakes.
+    A few are enough, because any node that answers knows the others. If each node dialled all that it finds, a hundred
+    nodes that start together would make ten thousand handshakes.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class Candidates:
                 strangers = [node for node in strangers if not node.is_client]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
+            # Continue soon if strangers are left over. If every listed node has been dialled, wait only for a change.
             wait_s = SETTLE_S if len(strangers) > AT_ONCE else RESCAN_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s if len(self._listed) > len(self._dialled) else None):

@@ -102,8 +102,9 @@ def check_agent(agent: AgentRecord) -> None:
 
 # -- messages between members: docs/spec/06-membership.md, section 2 ---------------------------------------------------
 #
-# A view has thousands of statements of life, most of which are received repeatedly. The latest decoded ones are cached
-# by their bytes, for all nodes of the process: so each is decoded once, and equal statements are one object.
+# A view (the list of members) can have thousands of ``Alive`` statements, or *statements of life*, and most of them are
+# received repeatedly. So the decoded statements are cached by their bytes, for all nodes of the process. Each statement
+# is then decoded only once, and equal statements share one object.
 
 # The size of each cache. A statement of life takes about 500 bytes.
 MAX_REMEMBERED: Final = 8192

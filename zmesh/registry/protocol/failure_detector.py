@@ -8,9 +8,13 @@ were wrong, or if most neighbours fall silent at once.
 A node also *probes* a silent neighbour by opening a TCP connection to its port. If the process is suspended, the
 connection is accepted. If the process has exited, the connection is refused. If the machine is down, nothing answers.
 
-In a small mesh, most neighbours send this node no regular heartbeats (see ``monitoring.py``). To check such a
-neighbour, this node sends a *poll*: a heartbeat that asks for an answer. In a wide mesh, each heartbeat announces a
-*pause*, during which other neighbours get the heartbeats. Silence counts from the end of the pause, and a poll ends it.
+A *neighbour* is a member whose health this node observes (see ``view.py``). In a small mesh, every member is a
+neighbour, but most of them send this node no regular heartbeats (see ``monitoring.py``). To check such a neighbour,
+this node sends a *poll*: a heartbeat that asks for an answer.
+
+In a *wide* (large) mesh, a node has about eight neighbours, which take turns at receiving its heartbeats. Each
+heartbeat announces a *pause*, the number of heartbeats that will skip its receiver. Silence counts only from the end of
+the pause, and a poll ends the pause early.
 """
 
 from __future__ import annotations
@@ -219,7 +223,7 @@ class Neighbour:
         self.number = max(self.number, number)
 
     def pause(self, now: float, number: int, beats: int) -> None:
-        """Record that so many heartbeats after ``number`` will skip this node. They do not count as lost."""
+        """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
         self.paused_until = now + beats * self.timings.interval_s
         self.number = max(self.number, number + beats)
 
@@ -337,6 +341,7 @@ class FailureDetector:
     def plan(self) -> None:
         """Choose a ``Watch`` for each neighbour: fast heartbeats, slow heartbeats, only a connection, or nothing."""
         state = self.state
+        # With *sparse* heartbeats, only some neighbours exchange them. Earlier versions send them to all.
         is_sparse = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
         may_pause = not is_small and state.accepts_pauses(state.own.node_id)
@@ -354,6 +359,7 @@ class FailureDetector:
             is_polled = is_sparse and (is_small or watch is Watch.SLOW or neighbour.accepts_pauses)
             neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s) if is_polled else FOREVER
         self.lacks_records = None in kinds.values()
+        # Derive the lists that ``HeartbeatSender`` and the other parts use to decide whom to send to.
         regular = [each for each in self if not each.accepts_pauses]
         self.contacts = tuple(each.alive.contact for each in regular if each.watch is Watch.FAST)
         self.all_contacts = tuple(each.alive.contact for each in regular if each.watch in HEARTBEATS)
@@ -370,14 +376,15 @@ class FailureDetector:
         self.due = min(self.due, self._next_due(self._count_silent()))
 
     def _set_watch(self, neighbour: Neighbour, watch: Watch) -> None:
+        """Switch a neighbour to another ``Watch``, and adjust its timeouts to match."""
         now = self.state.now
         timings = self.local_timings if watch is Watch.SLOW else self.timings
         if watch is neighbour.watch and timings == neighbour.timings:
             return
-        had_no_reason = timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
+        could_stay_silent = timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
         needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
         has_heartbeats = watch in HEARTBEATS
-        if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
+        if could_stay_silent and not neighbour.is_doubted and (has_heartbeats or needs_answer):
             # The neighbour must now respond sooner than before. Do not count its earlier silence against it.
             if neighbour.paused_until > neighbour.heard_at:
                 neighbour.paused_until = now  # It may have failed during its pause, so this node cannot vouch for it.
@@ -386,6 +393,7 @@ class FailureDetector:
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
         else:
+            # No heartbeats will come. If an answer is outstanding, monitor the neighbour until its next message.
             is_overdue = neighbour.watch in HEARTBEATS and neighbour.silent_since + neighbour.poll_after_s <= now
             neighbour.monitored_until = nextafter(now, FOREVER) if needs_answer or is_overdue else -FOREVER
         if neighbour.watch is not Watch.UNDECIDED:
@@ -610,6 +618,7 @@ class FailureDetector:
             now = self.state.now
             is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
             if is_overdue and neighbour.probe is not ProbeOutcome.OPEN:
+                # Backdate the last sign of life, so that the accusation is due once the probe has had its time.
                 neighbour.heard_at = min(
                     neighbour.heard_at, now - self.timings.accuse_after_s + self.state.settings.probe_wait_s
                 )
@@ -678,6 +687,7 @@ class FailureDetector:
         return factor
 
     def _accuse_at(self, neighbour: Neighbour, factor: float) -> float:
+        """Return when to accuse a silent neighbour, which depends on the outcome of probing its port."""
         if neighbour.probe is ProbeOutcome.REFUSED:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
@@ -691,6 +701,7 @@ class FailureDetector:
         return max(neighbour.silent_since + neighbour.timings.accuse_after_s * factor, neighbour.answer_by)
 
     def _check(self, neighbour: Neighbour, factor: float) -> None:
+        """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
         # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine

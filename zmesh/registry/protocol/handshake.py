@@ -337,10 +337,11 @@ class Dialler:
             target.has_answered = any(each.has_answered for each in targets)
 
     def met(self, now: float, node_id: str, addresses: Sequence[tuple[str, int]]) -> list[DialEffect]:
-        """Process a node that has answered, and announces these addresses. One that works is enough.
+        """Update the seeds at ``addresses``, which belong to a node that has just answered.
 
-        If the node has answered as a seed, its other addresses are not dialled again until it is lost. Otherwise they
-        may belong to another machine too, as private addresses do, and are only no longer reported.
+        One working address is enough. If the node has answered as a seed, its other addresses are not dialled again
+        until it is lost. Otherwise they are still dialled, because a private address may belong to another machine too,
+        but their silence is no longer reported.
         """
         self._begin(now)
         is_seed = any(target.answered_by == node_id for target in self._targets.values())
@@ -491,6 +492,7 @@ class Dialler:
             self._fail(target)
 
     def _time_out(self, target: _DialTarget, is_connected: bool) -> None:
+        """Fail a target whose deadline has passed. If it is connected, report it once, but keep waiting for a while."""
         if not is_connected or target.timeouts + 1 >= SLOW_DIAL_TIMEOUTS:
             self._fail(target)
             return

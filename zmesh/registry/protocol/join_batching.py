@@ -1,9 +1,11 @@
 """Holds back requests to join while more newcomers are arriving, so that one view admits them all.
 
-Leaders collect joins too, but see only those that were proposed. The node that newcomers dial also sees those that it
-has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on a
-shared machine slows it further (docs/design/03-membership.md). ``DialOrder`` decides which of two new neighbours
-connects first.
+Each new *view* (list of members) causes work for every member. The view leaders batch joins too, but they see only the
+joins that have been proposed to them. The node that the newcomers dial also knows about those that it has not answered
+yet. Without batching here, a slow node would let them into the mesh a few at a time, and on a shared machine the
+resulting views would slow it down further (docs/design/03-membership.md).
+
+``DialOrder`` decides which of two new neighbours connects first.
 """
 
 from __future__ import annotations
@@ -39,17 +41,22 @@ STREAM_QUIET_S: Final = 0.25
 class JoinBatcher:
     """Collects the requests to join that arrive at this node in a burst, and releases them as one batch.
 
-    A node is *expected* from its handshake until it asks to join. While more than ``BURST_SIZE`` nodes are expected,
-    requests are held. So they are after a *stream* of single requests: nodes that share a CPU start one after the
-    other, and a view for each would slow the rest down. Requests are released when no new one has arrived for a while,
-    and after ``MAX_WAIT_S`` at the latest. Times are in seconds.
+    A node is *expected* from its handshake until it asks to join. Requests are held in two cases:
+
+    - More than ``BURST_SIZE`` nodes are expected.
+    - There has been a *stream* of single requests in quick succession. Nodes that share a CPU start one after the
+      other, and a view for each would slow the rest down.
+
+    Requests are released when no new one has arrived for a quiet period, and after ``MAX_WAIT_S`` at the latest. That
+    period is longer while nodes are *missing*: expected, or still in progress. Times are in seconds.
     """
 
     def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
         """Create an empty batcher.
 
         ``in_progress`` counts the records that are being fetched, and the connections at the introduction port. Anybody
-        can open such a connection, so this count can only prolong a wait. Only nodes with certificates can begin one.
+        can open such a connection, so this count can only prolong a batch. Only nodes with certificates can start a
+        batch.
         """
         self._in_progress = in_progress
         self._timeout_scale = timeout_scale
@@ -101,6 +108,7 @@ class JoinBatcher:
         return True
 
     def _is_stream(self, at: float) -> bool:
+        """Whether the last ``STREAM_SIZE`` requests that were not held all arrived shortly before ``at``."""
         return at - self._passed_at[0] < STREAM_WINDOW_S * self._timeout_scale
 
     def forget(self, node_id: str) -> None:

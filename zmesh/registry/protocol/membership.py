@@ -1,4 +1,8 @@
-"""The membership protocol of one node, without I/O. Its rules: docs/spec/06-membership.md.
+"""The membership protocol of one node, without I/O. Its rules are in docs/spec/06-membership.md.
+
+The nodes agree on a *view*, the list of members. Each node observes some *neighbours*, and *accuses* those that fail.
+Joins, leaves and accusations are signed *statements*, which are proposed to a few *view leaders*. A leader combines
+them into the next view. A view is *small* if every member is a neighbour of all others, and otherwise *wide*.
 
 ``Membership`` takes messages and events, each with the time, which must never go back, and returns effects. The driver
 must carry them out in order. Most messages are heartbeats that report no change: ``receive`` handles them first, and
@@ -137,7 +141,7 @@ class Membership:
         return self._self_state.is_out
 
     def hosts(self) -> list[str]:
-        """The nodes that this one, which is alone, has asked for admission. Safe on any thread."""
+        """Return the nodes that this node has asked to admit it, while it is alone. Safe on any thread."""
         seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
         return [name for name in seeds if name not in self.state.gone]
 
@@ -146,10 +150,11 @@ class Membership:
         return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
 
     def silent_for(self, silence_s: float) -> list[Contact]:
-        """The monitored neighbours that were not heard for so long before the last input, so their paths need a test.
+        """Return the monitored neighbours that have been silent for ``silence_s``, so that their paths need a test.
 
-        A test takes six connections. In a wide view, a neighbour whose path has worked is therefore given the time
-        to be removed or to catch up: more likely than a broken path, it is dead or overloaded.
+        The silence is measured up to the last input. A test takes six connections. So in a wide view, a neighbour whose
+        path has worked before gets extra time to be removed or to catch up: it is more likely dead or overloaded than
+        unreachable.
         """
         before = self.state.now - silence_s
         extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
@@ -174,7 +179,7 @@ class Membership:
         return node_id in self.view.members and may_have_limit
 
     def needs_connection(self, node_id: str) -> bool:
-        """Whether the connection to this node must stay open while it is idle: its end shows that a process ended."""
+        """Whether to keep an idle connection to a node open, so that its closing reveals an exit of that node."""
         neighbour = self._detector.get(node_id)
         return neighbour is not None and neighbour.is_connected
 
@@ -253,7 +258,7 @@ class Membership:
         return self._end()
 
     def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
-        """Fetch the record of a newcomer whose request to join is held back: all members will ask for it here."""
+        """Prefetch the record of a newcomer whose join is held back, because the members will request it from here."""
         self.begin(now)
         if not self.left and self.state.is_new(alive) and self.state.verifies(alive):
             self.state.meet(alive.contact)
@@ -263,7 +268,7 @@ class Membership:
         return self._end()
 
     def admit(self, now: float, requests: Mapping[str, MembershipMessage]) -> Sequence[MembershipEffect]:
-        """Process the requests that were held back, by their senders. One proposal has them all."""
+        """Process the held requests to join, which are keyed by sender, so that they all go into one proposal."""
         self.begin(now)
         for sender, request in requests.items():
             if not self.left and sender not in self.state.excluded:
@@ -307,7 +312,7 @@ class Membership:
         return self._end()
 
     def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
-        """Send rulings to the other nodes that were made on this machine, or received by another node on it."""
+        """Spread rulings that were made on this machine, or that reached it other than by this protocol."""
         self.begin(now)
         if not self.left:
             self._rulings.spread(rulings)
@@ -412,7 +417,8 @@ class Membership:
             if message.incarnation != neighbour.alive.incarnation:
                 return
         elif neighbour.may_be_replaced:
-            # The message may be from a successor, which would keep the old process alive, and so be refused forever.
+            # The message may come from a new process with the same name. Counting it would keep the old process in the
+            # view, and the new one would be refused forever.
             return
         neighbour.has_answered = True
         self._detector.heard(neighbour)
@@ -461,7 +467,8 @@ class Membership:
         if hello.alive.incarnation < member.incarnation:
             state.send_to(hello.alive.contact, JoinRefusal("superseded", member.incarnation))
             return
-        # Only a hello of size 0 is sure to come from the sender's timer. Any other may answer an answer.
+        # Only a hello of size 0 is sure to come from the sender's timer. Any other may be a reply to this node's own
+        # hello, so answering it is rate-limited.
         is_question = hello.size == 0
         if hello.digest != state.view.digest and (is_question or self.greetings.allows(member.node_id, state.now)):
             state.send(member.node_id, Hello(state.own, state.view.digest, len(state.view)))
@@ -524,7 +531,10 @@ class Membership:
             self.state.send(sender, body)
 
     def is_alone(self, alive: Alive, digest: int) -> bool:
-        """Whether the sender is in no view. If it got ours, it would add itself, and create a view of its own."""
+        """Whether the sender's view contains only itself, so that its request must be treated as a request to join.
+
+        If such a node were sent this node's view, it would add itself, and so create a competing view.
+        """
         member = self.state.member(alive.node_id)
         return digest == alive.token and (member is None or member.order < alive.order)
 
@@ -586,7 +596,7 @@ class Membership:
     # -- before and after every input ----------------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:
-        """Start an input. If the input is late, this process did not run, and that time is nobody's silence."""
+        """Start processing an input. If this process was paused, do not count the pause as the neighbours' silence."""
         state = self.state
         # The test is outside ``check``, because formatting two floats costs more than most inputs.
         if now < state.now:
@@ -633,7 +643,10 @@ class Membership:
             self.records.handle_timeout()
 
     def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
-        """Switch to the next view, and spread it. ``source`` is the node that sent it, or "" if this one made it."""
+        """Switch to the next view, which adds or updates the members ``put`` and removes ``drop``, and spread it.
+
+        ``source`` is the node that sent the view, or "" if this node made it. ``body`` is the update that it sent.
+        """
         state = self.state
         before = self.state.view
         update = state.install(put, drop, body)
@@ -664,7 +677,7 @@ class RateLimit:
         self._sent_at: dict[str, float] = {}
 
     def allows(self, node_id: str, now: float) -> bool:
-        """Whether the node may be sent it now. If so, that counts as done."""
+        """Return whether a message may be sent to the node now, and if so, record it as sent."""
         if now - self._sent_at.get(node_id, -FOREVER) < self._interval_s:
             return False
         if len(self._sent_at) >= MAX_TRACKED:
@@ -677,7 +690,11 @@ REMOVAL_NOTICE_INTERVAL_S: Final = 1.0
 
 
 class ViewMerger:
-    """Selects what to adopt from another node's view: only new, signed and proved statements. It answers the others."""
+    """Selects what to adopt from another node's view: only statements that are new, signed and proved.
+
+    An outdated ``Alive`` is answered with the departure that contradicts it. An unproved departure is sent to the node
+    that it names, which can then refute it.
+    """
 
     def __init__(self, state: MembershipState, detector: FailureDetector, self_state: SelfState) -> None:
         self.state = state
@@ -686,7 +703,7 @@ class ViewMerger:
         self._removal_notices = RateLimit(REMOVAL_NOTICE_INTERVAL_S)
 
     def select_alive(self, body: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
-        """The new statements of life, and the departures that refute other statements."""
+        """Return the update's new ``Alive`` statements, and the known departures that contradict its outdated ones."""
         state = self.state
         members = state.view.members
         gone = state.gone
@@ -751,9 +768,11 @@ class ViewMerger:
         return not (is_weak and (self._detector.has_heard_from(gone.node_id) or self._must_check(gone.node_id)))
 
     def _must_check(self, node_id: str) -> bool:
-        """Whether a removed node is polled first, since it sends no heartbeats here. A client relies on its observer.
+        """Return whether to poll a node before believing its removal, and if so, start the poll.
 
-        A node that returns from a partition has removed all others, and they must not believe that of each other.
+        A node that returns from a partition has removed all other members, and those must not believe its removals. If
+        the removed node sends no heartbeats here, only a poll can show that it is alive. A client does not poll, and
+        relies on its observer.
         """
         neighbour = self._detector.get(node_id)
         if neighbour is None or self.state.own_kind is NodeKind.CLIENT:

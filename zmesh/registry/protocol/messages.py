@@ -1,5 +1,10 @@
 """The messages and effects of the membership protocol.
 
+A *view* is the list of members, and its *digest* is a hash that identifies it. A member's *observers* are the nodes
+that watch it, and may *accuse* it of having failed. The *view leaders* turn joins, leaves and accusations into the next
+view. A node's ``incarnation`` grows with each restart. Its ``life`` grows when it returns after a removal, which voids
+the earlier accusations. An *effect* is an action that the protocol asks its driver to carry out.
+
 Messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
 (docs/spec/06-membership.md). A new field goes last and has a default, so that messages of older nodes remain valid. The
 limits in the annotations are checked when a message is decoded (``zmesh/registry/protocol/codec.py``), not when it is
@@ -51,7 +56,7 @@ def signed(statement: _S, signer: Signer) -> _S:
 
 
 def outlives(alive: Alive, gone: Departure | None) -> bool:
-    """Whether the statement of life is newer than the departure."""
+    """Whether ``alive`` is newer than the node's departure, so that the node counts as a member again."""
     if gone is None:
         return True
     if isinstance(gone, Left):
@@ -105,7 +110,7 @@ class Proposal(Struct, array_like=True, frozen=True, tag=35):
 
 
 class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
-    """A leader's question to the observers of an accused node, and to the node itself: do you hear it?"""
+    """A leader asks the observers of an accused node, and the node itself, whether that node is alive."""
 
     node_id: Name
     incarnation: Count
@@ -114,7 +119,10 @@ class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
 
 
 class Refutation(Struct, array_like=True, frozen=True, tag=37):
-    """Refutes an accusation: the sender hears that node, or is that node. An observer that does not, accuses it."""
+    """Refutes an accusation, because the sender still hears the accused node, or is that node.
+
+    An observer that does not hear the node sends an accusation of its own instead.
+    """
 
     node_id: Name
     incarnation: Count
@@ -180,7 +188,7 @@ class RulingUpdate(Struct, array_like=True, frozen=True, tag=44):
 
 
 class SuspicionNotice(Struct, array_like=True, frozen=True, tag=45):
-    """Tells the observers that get no heartbeats from a node that it is silent, so that they poll it."""
+    """Reports a silent node to the observers that get no regular heartbeats from it, so that they poll it."""
 
     node_id: Name
 

@@ -1,7 +1,8 @@
 """How a node gets a path to a member that it cannot dial (docs/spec/16-relays.md).
 
-A node chooses its own relays, so it must learn that somebody cannot dial it. If it can dial that peer, it asks
-(``relay_selection.py``). Otherwise the peer sends it a ``PathReport`` through a third member, the *intermediary*.
+Each node chooses its own relays, so the unreachable member must learn that this node cannot dial it. If the member can
+dial this node, it finds out by asking for a dial-back (``relay_selection.py``). This module covers the other case: this
+node sends the member a ``PathReport`` through a third member, the *intermediary*.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class SendReport(Struct, frozen=True):
 
 
 class OfferPath(Struct, frozen=True):
-    """Take a relay, so that the member can dial this node and ask it: earlier versions ignore reports."""
+    """Get a relay for this node, so that the member can reach it and ask for a dial-back.
+
+    This helps with members that run an earlier version, which ignores a ``PathReport``.
+    """
 
     contact: Contact
 
@@ -227,6 +231,7 @@ class PathSearch:
         return effects
 
     def _is_over(self, now: float, search: _MemberSearch, *, is_member: bool) -> bool:
+        """Whether a search can end: its rest is over, nobody needs the path, or the member responds again."""
         unused_s = UNUSED_S if is_member else REMOVED_S
         if search.step is _Step.RESTING or now - search.last_symptom_at > unused_s * self._scale:
             return True

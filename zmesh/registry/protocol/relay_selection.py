@@ -1,8 +1,8 @@
 """How a node that cannot be dialled chooses the members that relay for it (docs/spec/16-relays.md).
 
-A peer that is silent, although it can be dialled, is asked to dial back. If that fails, the peer names the relays that
-it can reach. This node then keeps a *tunnel*, a standing connection, to a relay for each such peer, and to one in
-reserve on another machine.
+If this node can dial a peer but hears nothing from it, it asks the peer to *dial back*. If that fails, the peer names
+the relays that it can reach. This node then opens a *tunnel*, a standing connection, to one of those relays. The peer
+counts as *served* while such a tunnel is up. The node also keeps a *reserve* tunnel, to a relay on another machine.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class CloseTunnel(Struct, frozen=True):
 class Reconnect(Struct, frozen=True):
     """Replace all connections that this node has opened: they may lead through a network that is gone."""
 
-    restarts_handshakes: bool = True  # A new node only needs keepalives on its lasting connections.
+    # This is False for a new node, which only needs to turn on keepalives for its long-lived connections.
+    restarts_handshakes: bool = True
 
 
 class AnnounceRelays(Struct, frozen=True):
@@ -160,6 +161,7 @@ class RelaySelector:
         """Process a sign that this peer may not be able to dial this node."""
         failed = self._failures.get(contact.node_id)
         has_reported = failed is not None and failed.is_forwarded and now - failed.at < RENEWED_S * self._timeout_scale
+        # Do not ask a working relay, nor a peer that has recently reported its failure and is served already.
         if contact.node_id not in self._up() and not (failed and has_reported and self._is_served(failed)):
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
         return self._take_effects()
@@ -323,9 +325,11 @@ class RelaySelector:
         return self.wants_reserve and (is_elsewhere or len(self._up()) < TARGET_TUNNELS)
 
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
+        """Ask a peer a question, unless its backoff or a limit prevents that. Returns whether it was asked."""
         key = f"{question.value} {contact.node_id}"
         ask_at, times = self._asked.get(key, (now, 0))
-        # A frozen relay keeps its question open, and so does each peer that cannot be dialled any more.
+        # Unreachable peers leave their questions open. So that they cannot block everything, each kind of question has
+        # its own limit, and questions to the current relays, which may be frozen, do not count.
         questions = sum(1 for name, ask in self._open.items() if ask.question is question and name not in self._relays)
         if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
             return False
@@ -344,6 +348,10 @@ class RelaySelector:
         return has_room and self._ask(now, contact, RelayQuestion.RELAY)
 
     def _offered(self, now: float, contact: Contact, offset: int) -> None:
+        """Process a member's offer to relay at the port ``offset``, where 0 means that it does not relay.
+
+        A new or changed offer opens a tunnel. At the limit of relays, it replaces one whose tunnel is down.
+        """
         node_id = contact.node_id
         relay = self._relays.get(contact.node_id)
         if not offset:
@@ -385,6 +393,7 @@ class RelaySelector:
         return any(contact.node_id in up for contact in failed.relays)
 
     def _is_needed(self, node_id: str) -> bool:
+        """Whether this relay could serve a peer that has no working relay yet."""
         unserved = [each for each in self._failures.values() if not self._is_served(each)]
         return any(contact.node_id == node_id for each in unserved for contact in each.relays)
 
@@ -396,6 +405,7 @@ class RelaySelector:
                 continue
             names = [contact.node_id for contact in failed.relays]
             tried = [self._relays[name] for name in names if name in self._relays]
+            # Give a tunnel that is being opened, and then an open question, time to succeed.
             if any(now - relay.since < wait_s for relay in tried):
                 continue
             asked = [self._open[name].question for name in names if name in self._open and name not in self._relays]
@@ -403,6 +413,7 @@ class RelaySelector:
             is_asking = RelayQuestion.RELAY in asked if failed.is_forwarded else bool(asked)
             if is_asking and now - failed.at < wait_s:
                 continue
+            # Ask another of the peer's relays. If the time is up nevertheless, report the failure below.
             if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
                 continue
             if failed.is_forwarded:

@@ -1,10 +1,12 @@
 """How the authority's rulings reach every member, and how revoked members are excluded.
 
-A *ruling* is a signed entry of the mesh's revocation list. A node forwards new rulings at once, to all neighbours or
-along the rings, like a view. Each heartbeat has a digest of all rulings that its sender knows, so two nodes that were
-separated detect the difference, and exchange their rulings. A node that learns of a member's revocation removes the
-member from its view, sends nothing to it, and ignores its messages. All nodes that know the ruling have the same view
-again, without any agreement.
+A *ruling* is a signed entry of the mesh's revocation list. New rulings spread like views (see ``view.py``): the first
+node sends them to all its neighbours, and the others forward them to their neighbours on the rings. Each heartbeat also
+has a digest of all rulings that its sender knows, so two nodes that were separated detect the difference, and exchange
+their rulings.
+
+A node that learns of a member's revocation removes the member from its view, sends nothing to it, and ignores its
+messages. Every node makes the same removal by itself, so their views agree again without a leader's decision.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class RulingStore(Protocol):
 
 
 class NoRulings:
-    """For a node without rulings."""
+    """An empty ``RulingStore``, for a node that is created without one."""
 
     digest: Final = 0
 
@@ -68,7 +70,7 @@ class RulingExchange:
         store: RulingStore,
         remove: Callable[[list[Departure]], None],
     ) -> None:
-        """``remove`` installs the view without these members."""
+        """``remove(departures)`` installs a new view without the departed members."""
         self.state = state
         self._remove = remove
         self._detector = detector
@@ -101,6 +103,7 @@ class RulingExchange:
             self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), wants_answer=True))
 
     def _may_exchange(self, sender: str) -> bool:
+        """Return whether the backoff allows a full exchange with ``sender`` now, and if so, lengthen the backoff."""
         exchanged_at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
         if self.state.now - exchanged_at < wait_s:
             return False
@@ -139,6 +142,7 @@ class RulingExchange:
         return is_recent or bool(self.digests.get(node_id))
 
     def _apply_revocations(self) -> None:
+        """Report this node's own revocation, stop excluding reinstated nodes, and remove revoked members."""
         state = self.state
         own_revocation = self._store.revocation_of(state.own.certificate)
         if own_revocation and not self._has_reported_own:
@@ -163,5 +167,5 @@ class RulingExchange:
         self.state.strangers.pop(node_id, None)
 
     def admitted(self, node_id: str) -> None:
-        """Readmit a node that has shown a certificate without objections."""
+        """Stop excluding a node, because it has presented a valid certificate that is not revoked."""
         self.state.excluded.pop(node_id, None)

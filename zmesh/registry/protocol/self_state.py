@@ -105,10 +105,10 @@ MAX_WAIT_FACTOR: Final = 4
 class SelfState:
     """This node's own standing in the mesh: it joins, refutes its removal, and returns after it.
 
-    A node that is alone sends ``Hello`` to its *seeds* until a view contains it. A node that learns of its own removal
-    is *out*. It waits, the longer the more often that has happened, and then states a new life, which voids the
-    accusations. From time to time a node also greets a member that was removed, so that the sides of a partition merge
-    again.
+    A node that is alone sends ``Hello`` to its *seeds*, the nodes that it has met, until a view contains it. A node
+    that learns of its own removal is *out*. It waits for a time that grows with each removal, and then increments the
+    ``life`` counter in its statement, which voids the accusations against it. From time to time a node also greets a
+    member that was removed, so that the sides of a partition merge again.
     """
 
     bumper_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
@@ -224,8 +224,8 @@ class SelfState:
     def return_delay_s(self, gone: Removal) -> float:
         """How long to wait before returning: long if this node loses messages, or is removed repeatedly.
 
-        A partition that removes many nodes is not this node's fault, however often it happens. A bridge between the
-        sides can cause that.
+        A partition that removes many nodes is not this node's fault, so it causes no long wait however often it
+        happens. Such removals can recur if a *bridge*, a node that reaches both sides, keeps merging their views.
         """
         state = self.state
         if state.view.is_small_mesh:
@@ -283,6 +283,7 @@ class SelfState:
         self._update_due()
 
     def _return(self) -> None:
+        """Announce a new life after a removal, or wait again if contact with the mesh was lost in the meantime."""
         removal = self._removal
         self._return_at = FOREVER
         if self.state.now - self._contact_at > CONTACT_GAP_S:
@@ -311,7 +312,7 @@ class SelfState:
         return self._removal is not None or (is_alone and bool(self.seeds))
 
     def _probe_lost_member(self) -> None:
-        """Occasionally try one of the removed members. Each node does so rarely, all together often enough."""
+        """Sometimes greet a random removed member. Each node does so rarely, but the mesh as a whole often enough."""
         state = self.state
         state.forget_gone()
         probability = 2.0 * len(state.lost) / len(state.view)
@@ -340,8 +341,9 @@ class HeartbeatSender:
     Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
 
     In a wide view, the neighbours take turns, two at a time, and each heartbeat tells its receiver how long the pause
-    until its next turn is. Somebody thus misses the first heartbeat after a failure, while the node sends a quarter as
-    many. A neighbour that polls has missed a heartbeat, and gets all of them for a while, so that it can count losses.
+    until its next turn is. The node then sends only a quarter as many heartbeats, and yet some neighbour expects each
+    beat, and notices a failure at once. A neighbour that polls has missed a heartbeat, and gets all of them for a
+    while, so that it can count losses.
     """
 
     def __init__(
@@ -438,6 +440,8 @@ class HeartbeatSender:
                 self._slow_beats += 1
                 _add_turn(audience, detector.slow_rotation, self._slow_beats)
             return audience
+        # A node that has loads, or is accused, sends to all connected neighbours without pauses. When its loads end,
+        # everyone who received them gets one more heartbeat, which clears them.
         for each in detector:
             each.skips = 0
         readers = [
@@ -451,7 +455,11 @@ class HeartbeatSender:
 
 
 def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
-    """Add the neighbours whose pause is over. Each gets the pause that leads to its place in the rotation."""
+    """Add the neighbours whose pause is over to ``audience``, under the length of their next pause.
+
+    The neighbour at index ``place`` has its turn whenever ``beat % turns == place % turns``. With eight neighbours
+    there are four turns, so each neighbour gets one heartbeat and then skips three.
+    """
     turns = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
     for place, neighbour in enumerate(rotation):
         if neighbour.skips:

@@ -1,9 +1,16 @@
 """Views, and how they and the members' records reach every node.
 
-A view is the set of members at one moment. Each of its four rings orders the members by a hash of their names. So all
-nodes with the same view derive the same neighbours, about eight for each node, and no node chooses which others it
-watches. ``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``RecordStore`` fetches
-the records of members, ``ViewExchange`` spreads new views.
+A *view* is the set of members at one moment, and is identified by its *digest*. For each member it has a signed
+``Alive`` statement, or *statement of life*. That statement has only the hash of the member's *record*, its full
+description.
+
+A view has four *rings*, each of which orders the members by a different hash of their names. In a *wide* view, which
+has more than ``near_size`` members, a node's *neighbours* are the nodes next to it on the rings, about eight in all. So
+all nodes with the same view derive the same neighbours, and no node chooses which others it watches. In a small view,
+all members are neighbours.
+
+``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``RecordStore`` fetches the
+records of members, and ``ViewExchange`` spreads new views.
 """
 
 from __future__ import annotations
@@ -137,10 +144,11 @@ class View:
         return self._pick_leaders(self.digest, attempt)
 
     def registrars(self) -> tuple[str, ...]:
-        """The leaders that are asked first about statements of life. In a wide view they depend only on the names.
+        """Return the *registrars*: the leaders to which ``Alive`` statements are proposed first.
 
-        When many members change their records, each view would otherwise have other leaders, and all who have missed
-        it would connect to these.
+        In a wide view they depend only on the members' names, and not on the digest. Otherwise, when many members
+        change their records, each new view would have different leaders, and every node whose change had missed that
+        view would have to connect to them.
         """
         if not self._registrars:
             seed = self.digest if self.is_small_mesh else sum(position for position, _ in self._rings[0])
@@ -184,6 +192,7 @@ class ViewStore:
         old = view.members if view is not None else {}
         put = list(put)
         drop = list(drop)
+        # The digest is the sum of the tokens of all members' statements, so it can be updated incrementally.
         digest = view.digest if view is not None else 0
         for node_id in drop:
             digest -= old[node_id].token
@@ -397,11 +406,13 @@ class MembershipState:
     def batch_wait_s(self, *, are_many: bool = False) -> float:
         """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
+        # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
         wait: float = self.settings.batch_s * (2.0 if self.view.is_small_mesh else 4.0) ** recent
         members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
         return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_MIN_SHARE), 1.0))
 
     def _counts(self, accusation: Accusation, gone: Removal) -> bool:
+        """Whether an accusation supports a removal: it is about the same life, and an observer has signed it."""
         is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
             gone.node_id,
             gone.incarnation,
@@ -729,6 +740,7 @@ class RecordStore:
             self.state.send(target, RecordRequest(tuple(requested)))
 
     def choose_source(self, node_id: str, want: MissingRecord) -> str:
+        """Choose whom to ask for a record: first the node that reported it, then its owner or a random neighbour."""
         state = self.state
         if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
             return want.source
@@ -808,7 +820,10 @@ class RecordStore:
         self._update_due()
 
     def _forward(self) -> None:
-        """Send the collected records to each member that waits for no others, and to all if that is due."""
+        """Forward fetched records to the members that wait for them.
+
+        In a wide view, a member that waits for further records gets a batch only once per ``FORWARD_INTERVAL_S``.
+        """
         if not self._to_forward:
             return
         state = self.state
@@ -892,15 +907,18 @@ class ViewExchange:
     def handle_stale_view(self, sender: str, digest: int) -> None:
         """Announce this node's view to a member whose requested view contained nothing new.
 
-        That member lags in a view that this node never had. In a wide view, its own neighbours may be unable to tell
-        it, because it accepts no connections from members that it does not know.
+        The member is behind, with a view that this node never had. In a wide view, the member's own neighbours may be
+        unable to update it, because it accepts no connections from members that it does not know.
         """
         state = self.state
         if digest == self._pulled and sender in state.view.members:
             state.send(sender, ViewNotice(state.view.digest, len(state.view)))
 
     def _catch_up(self, sender: str, digest: int) -> None:
-        """Send the difference to a node that lags: if each knows the other's view, neither requests it."""
+        """Send the missing changes to a member that still has one of this node's earlier views.
+
+        Waiting for its request is not enough: if each node remembers the other's view, neither requests it.
+        """
         state = self.state
         if sender not in state.view.members or state.age_of(digest) <= LAG_S:
             return

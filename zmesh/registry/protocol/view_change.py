@@ -51,7 +51,7 @@ class Suspect(Struct):
 
 
 class NameConflict(Struct):
-    """A newer incarnation claims a member's name. Until ``until``, the member may show that it lives."""
+    """A newer incarnation claims a member's name. The member has until ``until`` to show that it is still running."""
 
     alive: Alive
     until: float
@@ -78,9 +78,9 @@ MAX_COOLING: Final = 4096
 class ViewLeader:
     """Collects the changes for the next view, and decides about them when that is due.
 
-    Every node has one, because any node may be a leader. A proposal goes to three leaders, each with another *rank*. A
-    leader decides ``takeover_s`` later for each rank, so normally only the first one makes a view. The others get that
-    view in time, and find nothing left to do.
+    Every node has a ``ViewLeader``, because any node may be a leader. A proposal goes to three leaders, each with a
+    different *rank*. A leader delays its decision by ``takeover_s`` times its rank, so normally only the leader of rank
+    0 makes a view. The others get that view in time, and find nothing left to do.
     """
 
     def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason, str], bool]) -> None:
@@ -94,6 +94,7 @@ class ViewLeader:
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
+        # This maps each refuted (accuser, accused) pair to the end and the length of its ``COOLING`` backoff.
         self._cooling: dict[tuple[str, str], tuple[float, float]] = {}
         self._rank = self._asked_rank = 0
         self._first_at = FOREVER
@@ -133,6 +134,7 @@ class ViewLeader:
             suspect.is_refuted = True
         elif self.state.is_observer(sender, refutation.node_id):
             accusation = suspect.accusations.get(sender)
+            # An observer withdraws only an accusation of the same kind: hearing a node does not disprove its losses.
             if accusation is None or (accusation.reason is AccusationReason.LOSSY) == (
                 refutation.reason is AccusationReason.LOSSY
             ):
@@ -176,6 +178,7 @@ class ViewLeader:
         return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
 
     def _take_alive(self, sender: str, alive: Alive) -> None:
+        """Queue a valid new statement for the next view. If it claims a member's name, query that member first."""
         state = self.state
         known = self.alive.get(alive.node_id)
         end = state.gone.get(alive.node_id)
@@ -275,6 +278,7 @@ class ViewLeader:
             self.due += self._rank * self.state.settings.takeover_s
 
     def _changes_due(self) -> float:
+        """Return when to decide about the waiting joins, changed statements and leaves."""
         if not self.alive and not self.left:
             return FOREVER
         settings = self.state.settings
@@ -285,11 +289,13 @@ class ViewLeader:
         if are_many:
             due = max(due, self._last_join_at + settings.join_quiet_s)
         due = min(due, self._first_at + settings.batch_max_s)
+        # If only name conflicts are waiting, nothing can be decided before the first of them expires.
         if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
             due = max(due, min(conflict.until for conflict in self.conflicts.values()))
         return due
 
     def silent_due(self) -> float:
+        """Return when to decide about the silent suspects: once all are settled, but within ``hold_s`` of the first."""
         suspects = [suspect for suspect in self.suspects.values() if not suspect.is_lossy]
         if not suspects:
             return FOREVER
@@ -301,6 +307,7 @@ class ViewLeader:
         return min(due, suspects[0].opened_at + settings.hold_s)
 
     def _settled_at(self, suspect: Suspect) -> float:
+        """Return the time at which this leader has waited long enough for evidence about a suspect."""
         settings = self.state.settings
         if suspect.is_refuted:
             return suspect.opened_at
@@ -312,6 +319,7 @@ class ViewLeader:
         return suspect.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
 
     def _lossy_due(self) -> float:
+        """Return when to decide about the suspects that lose messages. Each new one extends the wait, up to a limit."""
         opened = [suspect.opened_at for suspect in self.suspects.values() if suspect.is_lossy]
         hold_s = self.state.settings.lossy_hold_s
         return min(max(opened) + hold_s, min(opened) + 2 * hold_s) if opened else FOREVER
@@ -382,7 +390,7 @@ class ViewLeader:
         return member is not None and member.incarnation == left.incarnation
 
     def _cool_down(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
-        """Ignore refuted accusers that had no quorum for a while, so that false accusations cannot overload leaders."""
+        """Temporarily ignore refuted accusers that had no quorum, so that they cannot overload the leaders."""
         now = self.state.now
         for node_id, suspect in decided.items():
             quorum = self.state.quorum(node_id)
@@ -522,6 +530,11 @@ class Proposals:
         self.due = min(self.due, entry.retry_at)
 
     def _leaders(self, entry: _OpenProposal) -> list[str]:
+        """Return the leaders to send a proposal to, in order of rank.
+
+        In a small view, an accusation goes to all members except clients and the accused. Other proposals skip the
+        leaders that this node has accused.
+        """
         view = self.state.view
         statement = entry.statement
         if view.is_small_mesh and isinstance(statement, Accusation):

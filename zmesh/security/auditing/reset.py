@@ -1,6 +1,8 @@
-"""An administrator's signed statement that a machine's damaged audit log ends, and that another one begins.
+"""Signs and verifies a *reset*: an administrator's statement that a damaged audit log ends, and a new one begins.
 
-It names the logs that end, so it excuses nothing that happens to the new one (docs/spec/03-data-plane.md).
+Other nodes, the *witnesses*, countersign a machine's log, and would report a new log as tampering. The reset tells them
+to accept it. A reset names the ids of the logs that end, so it cannot excuse later damage to the new log
+(docs/spec/03-data-plane.md).
 """
 
 from __future__ import annotations
@@ -32,10 +34,13 @@ class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True)
     """The statement: which logs of a machine end, which one begins, and who has accepted that."""
 
     mesh_id: str
-    machine: _Text  # whose log it is
-    log: _LogId  # the id of the new log
+    # The machine whose log is reset.
+    machine: _Text
+    # The id of the new log.
+    log: _LogId
     ended: Annotated[tuple[_LogId, ...], Meta(max_length=MAX_ENDED)]
-    by: str  # the node that has signed
+    # The node that has signed the reset.
+    by: str
     user: _Text
     reason: _Text
     at_ms: int
@@ -48,8 +53,10 @@ class SignedLogReset(Struct, frozen=True):
     """A ``LogReset`` whose signature has been made here or verified."""
 
     reset: LogReset
-    certificate: bytes  # the signer's chain
-    proof: bytes  # the statement, its signature and the chain, as they are stored and sent
+    # The signer's certificate chain.
+    certificate: bytes
+    # The encoded statement, signature and certificate chain, as they are stored and sent.
+    proof: bytes
 
     def roles(self, rulings: Rulings) -> tuple[str, ...]:
         """Return the roles that the signer's machine has now."""
@@ -93,7 +100,7 @@ def sign_log_reset(identity: Identity, machine: str, ended: Iterable[str], reaso
 
 
 def read_log_reset(proof: bytes, mesh_id: str, authority_public: bytes) -> SignedLogReset:
-    """Check that a member of this mesh has signed it. Raises ``ProtocolViolation``."""
+    """Decode a reset, and check that a member of this mesh has signed it. Raises ``ProtocolViolation``."""
     try:
         body, signature, certificate = msgspec.msgpack.decode(proof[:MAX_BYTES], type=tuple[bytes, bytes, bytes])
         reset = msgspec.msgpack.decode(body, type=LogReset)
@@ -120,7 +127,10 @@ def log_reset_of(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
 
 
 def logs_so_far(files: AuditFiles, mesh_id: str, authority_public: bytes) -> list[str]:
-    """The present log and those that it has ended, which a witness that was away may still remember. Blocks."""
+    """Return the ids of the current log and of the logs that it replaced. Blocks.
+
+    A new reset must name them all, because a witness that was offline may still remember one of the earlier logs.
+    """
     signed = log_reset_of(files, mesh_id, authority_public)
     present = files.log_id()
     logs = list(signed.reset.ended) if signed is not None else []

@@ -43,21 +43,26 @@ MAX_PROOF_BYTES: Final = 4096
 
 
 class Checkpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """The statement of a witness that the log of another node had this end at this time."""
+    """The statement of a *witness*, a countersigning node, that another node's log ended with a certain entry."""
 
     mesh_id: str
-    node: str  # the node whose log it is
-    log: str  # the log's id, as in ``AuditHeader``
-    number: int  # the number of the last entry
+    # The node whose log is countersigned.
+    node: str
+    # The log's id, as in ``AuditHeader``.
+    log: str
+    # The number and the hash of the log's last entry.
+    number: int
     hash: str
-    witness: str  # the node that states it
-    at_ms: int  # the time on the witness's clock
+    # The signing node, and the time on its clock.
+    witness: str
+    at_ms: int
 
 
 class _SignedCheckpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # the witness's chain
+    # The witness's certificate chain.
+    certificate: bytes
 
 
 _decode_signed = msgspec.msgpack.Decoder(_SignedCheckpoint).decode
@@ -161,7 +166,10 @@ def check_log(
 
 
 def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
-    """Reset the log, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
+    """Archive a damaged log, and begin the new one that ``signed`` names. Blocks.
+
+    Raises ``UsageError`` if ``problem`` is None, because an intact log must not be reset, and ``KeystoreError``.
+    """
     if problem is None:
         raise UsageError(f"the audit log of {signed.reset.machine} is intact: only a corrupt log can be reset")
     files.begin_anew(signed.reset.log, signed.entry(now_ms, f"in the previous log, {problem.text}"))
@@ -184,7 +192,8 @@ class _Check:
         self._mesh_id = mesh_id
         self._authority_public = authority_public
         self._hashes: dict[int, str] = {}
-        self._removed = 0  # the last entry that the log states to have removed
+        # According to the log's TRIMMED entries, all entries up to this number were removed on purpose.
+        self._removed = 0
         self.end: LogEnd | None = None
         self.first = 0
         self.signed = 0
@@ -192,6 +201,7 @@ class _Check:
         self.problem: AuditProblem | None = None
 
     def read(self, path: Path, data: bytes, box: LineBox) -> None:
+        """Check one file of the log. Files must be passed in order, the oldest first."""
         lines = data.split(b"\n")
         torn = lines.pop()
         if not lines:

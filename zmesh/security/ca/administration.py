@@ -1,6 +1,15 @@
 """Administration of a mesh: revocations, roles, invitations, delegations, and policies.
 
 Each decision is signed on this machine, and stored beside its keys. The nodes that run here send it to all others.
+
+- A *ruling* is a signed decision about a machine's keys: they are revoked, belong to a plain member, or belong to a CA.
+  The *book* is the collection of rulings that this machine knows.
+- An *amendment* is a ruling that carries another kind of decision, such as new roles or a withdrawn invitation.
+- A *delegate* is a machine that the root CA has made a CA too. ``Authority.share`` holds its delegation, and is None on
+  the root CA.
+- A *holder* is the hash of a machine's public keys, which identifies the machine.
+- A policy's number is ``term * TERM_SIZE + position``. The *position* orders the policies within a *term*. The root CA
+  begins a new term when it ends a delegation, so that the former delegate's policies become void.
 """
 
 from __future__ import annotations
@@ -436,7 +445,7 @@ class Administration:
         return Outcome((ruling, *confirmed), self._orphans(names, members), policy=policy)
 
     def _confirm(self, signer: KeyNames) -> list[Ruling]:
-        """Sign the rulings of this delegated CA again, since its own signatures are void without the delegation."""
+        """Sign a delegate's rulings again with the root CA key, so that they stay valid when its delegation ends."""
         if self._authority.share is not None:
             return []
         theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
@@ -448,7 +457,7 @@ class Administration:
         ]
 
     def _may_have_signed(self, keys: KeyNames) -> bool:
-        """Whether this is the root CA, and these keys may have signed a policy that no term has voided."""
+        """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
         if self._authority.share is not None:
             return False
         policy = self._rulings.policy
@@ -460,7 +469,10 @@ class Administration:
         return ruling.standing is Standing.AUTHORITY or not term_starts(self._rulings.book(), keys)
 
     def _void_policies(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
-        """Begin a term that voids a delegate's policies, and sign the enforced policy in it. Returns that policy."""
+        """Begin a new term, which voids a delegate's policies, and sign the current policy again with the root CA key.
+
+        Returns the enforced policy as it was signed before, or None if there is none to carry over.
+        """
         known = self._rulings.policy
         number = known.order.number if known is not None else 0
         term = max(current_term(self._rulings.book()), term_of(number) if number < MAX_DELEGATE_NUMBER else 0)
@@ -468,7 +480,8 @@ class Administration:
         self._begin_term(start, delegate.holder, now_ms)
         if known is None or number == MAX_NUMBER:
             return None
-        # A removal or a dry run stays in its term, so that it lifts no restrictions that this machine has missed.
+        # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
+        # would outrank, and so lift, restrictions that this machine has not heard of.
         enforced, _ = texts_of(known.order)
         number = max(start, number + 1) if enforced else number + 1
         self._sign_policy(replace(known.order, number=number, by=self._name, at_ms=now_ms))
@@ -510,8 +523,9 @@ class Administration:
         With ``is_observed``, the policy in force stays, and this one is observed beside it, or none if the text is
         empty. Raises ``PolicyError``.
 
-        A new policy's position is a time, so that a machine that was offline cannot make a later policy with a lower
-        number. Observing adds only 1, so that it never brings back a policy that another machine has replaced.
+        The position in a new policy's number is the current time, so that a machine that was offline cannot give a
+        later policy a lower number. A dry run increases the number by only 1. It repeats the enforced policy, and must
+        not bring that back if another machine has replaced it.
         """
         if isinstance(text, str):
             # Keep invalid characters, so that the parser reports them.
@@ -643,6 +657,7 @@ class Administration:
     # -- finding a machine ---------------------------------------------------------------------------------------------
 
     def _verified_members(self, certificates: Mapping[str, bytes]) -> dict[str, _Member]:
+        """Verify these certificates and the stored ones. Returns the members by name, without forgotten machines."""
         found = {}
         for name, data in {**self._rulings.members(), **certificates}.items():
             try:
@@ -722,7 +737,7 @@ def _refused(violation: ProtocolViolation) -> None:
 
 
 def _key_names(keys: bytes) -> KeyNames:
-    """Wrap a ruling's subject, which may be either of the two names of a node's keys."""
+    """Wrap a ruling's subject, which may be either the holder hash or the fingerprint of a node's keys."""
     return KeyNames(keys, keys)
 
 

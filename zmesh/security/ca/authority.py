@@ -2,7 +2,10 @@
 
 The ``Authority`` creates an ``Invitation``, which a user copies to the new machine as a join string. That machine sends
 an ``EnrolRequest`` with its name and public keys, and the authority answers with a certificate. ``AuthorityStore``
-records the names and invitations on disk, so that neither can be used twice.
+records the names and invitations on disk, in the *ledger*, so that neither can be used twice.
+
+A machine is identified by a hash of its public keys, which the code calls ``holder``. The *gate key* is the CURVE key
+of every node's introduction port. An invitation's *label* is the short, public form of its id.
 """
 
 from __future__ import annotations
@@ -364,7 +367,7 @@ FREED: Final = IssuedCertificate(0, b"", 0)
 
 
 class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """An invitation. It can be redeemed while ``used_by`` is empty, and by ``further`` machines after that."""
+    """An invitation in the ledger. It admits one machine while ``used_by`` is empty, and then ``further`` more."""
 
     secret: bytes
     expires_ms: int
@@ -400,7 +403,10 @@ class AuthorityRecords(StoredRecord, dict=True):
 
     @cached_property
     def changes(self) -> list[InventoryRecords]:
-        """The changes since the file was read. They go to the inventory, as earlier versions refuse new fields here."""
+        """The changes since the file was read, which are stored in the inventory.
+
+        They cannot go into the ledger, because earlier versions refuse a ledger with new fields.
+        """
         return []
 
     def entries(self) -> InventoryRecords:
@@ -834,7 +840,8 @@ class Authority(HoldsSecrets):
     def _has_redeemed(self, records: AuthorityRecords, label: str, wanted: str, holder: bytes) -> bool:
         """Whether these keys got the wanted name, or a numbered form of it, with this invitation, and still have it.
 
-        The ledger has only an invitation's last user. If the inventory cannot be read, earlier users count again.
+        The ledger records only an invitation's last user, so the inventory is consulted. If the inventory cannot be
+        read, an earlier user that asks again is counted as a new use.
         """
         held = {name for name, issued in records.certificates.items() if issued.holder == holder}
         if not held or held.isdisjoint(numbered(wanted)):
@@ -868,6 +875,7 @@ class Authority(HoldsSecrets):
         *,
         is_first: bool = False,
     ) -> bytes:
+        """Sign and record a certificate, and return its chain. It never outlasts this CA's own delegation."""
         above = decode_chain(self.share.certificate) if self.share is not None else []
         not_before_ms = now_ms
         not_after_ms = now_ms + (EPHEMERAL_LIFE_MS if EPHEMERAL_MARK in roles else life_ms)
@@ -876,7 +884,7 @@ class Authority(HoldsSecrets):
             not_before_ms = max(now_ms, given.not_before_ms)
             not_after_ms = min(not_after_ms, given.not_after_ms)
         keys = key_names(curve_public, signing_public)
-        # A machine that only renews its certificate here was admitted earlier, perhaps by another holder.
+        # A machine that only renews its certificate here was admitted earlier, perhaps by another CA.
         admitted_ms = now_ms if is_first and records.certificates.get(name, FREED).holder != keys.holder else 0
         certificate = Certificate(
             mesh_id=self.mesh_id,
@@ -940,6 +948,7 @@ def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
 
 
 def _check_request(request: EnrolRequest) -> bytes:
+    """Validate a request's name and keys, and return the hash of the keys. Raises ``InvitationError``."""
     if not NAME_PATTERN.fullmatch(request.name) or "/" in request.name:
         raise InvitationError("the requested machine name is invalid: choose another with --name")
     if len(request.signing_public) != KEY_BYTES:
@@ -976,6 +985,7 @@ def _find_free_name(
     names: NameRules,
     reserved: frozenset[str],
 ) -> str:
+    """Return ``wanted``, or its first numbered variant that ``holder`` may have. Raises ``InvitationError``."""
     for name in numbered(wanted):
         if name in reserved:
             continue
