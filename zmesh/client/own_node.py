@@ -1,4 +1,8 @@
-"""The node that a client starts if it cannot attach to one."""
+"""The node that a client starts if it cannot attach to one.
+
+A client normally *attaches*: it sends its requests to a node that already runs on its machine. Without such a node, the
+client joins the mesh itself as a ``ClientNetwork``, and ``LocalOperations`` executes the requests in this process.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,11 @@ def client_network(config: NetworkConfig) -> ClientNetwork:
 
 
 class LocalOperations:
-    """``Operations`` on a node of this process. A client that is alone dials local nodes, and explains failures."""
+    """Executes a client's requests on a node of this process.
+
+    If that node has no peers, it dials the machine's other nodes before each request, and an ``UnknownFunction`` error
+    explains that no node was found.
+    """
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
@@ -55,7 +63,8 @@ class LocalOperations:
             raise self._explained(error) from None
         if request.op is Op.FUNCTIONS and result == encode([]) and self._is_alone():
             raise no_node_found(self._network, "no functions are known")
-        if request.op is Op.DESCRIBE and result == encode([]):  # As an error, this is a miss like any other.
+        # Turn the empty result into an error, so that the caller handles it like any other unknown function.
+        if request.op is Op.DESCRIBE and result == encode([]):
             raise UnknownFunction(f"no worker describes {request.function!r:.200}").with_case("no_description")
         return result
 
@@ -69,6 +78,7 @@ class LocalOperations:
             raise self._explained(error) from None
 
     async def _meet_others(self, request: Request) -> None:
+        """Dial the machine's nodes if this node has no peers, and its other clients before the first use of a topic."""
         if self._is_alone():
             await self._network._node_on_loop.peer_finder.meet_local_nodes()
         if self._must_meet_clients and request.op.rules.area == "topics":

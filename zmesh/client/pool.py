@@ -21,12 +21,16 @@ from zmesh.errors import NotJoined, ProtocolViolation
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Request
 
-MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor
+# Each idle connection costs the node a file descriptor.
+MAX_IDLE_CONNECTIONS: Final = 32
 CLOSED: Final = "this client is closed: create a new one with zmesh.connect()"
 
 
 class ConnectionPool:
-    """Any thread may use it. It relies on single operations of lists and dicts being atomic."""
+    """The idle and the busy connections of one client to its machine's node.
+
+    Any thread may use the pool. It needs no lock, because single operations on lists and dicts are atomic.
+    """
 
     def __init__(self) -> None:
         self.is_closed = False
@@ -53,7 +57,11 @@ class ConnectionPool:
             connection.socket.close()
 
     def open(self, search: Search) -> Connection | None:
-        """Run a search for a node. Raises ``NotJoined`` if the pool is closed meanwhile."""
+        """Open a new connection, or return None if ``search`` finds no node.
+
+        ``search`` is a generator that yields the seconds to sleep between its attempts, and returns the connection.
+        Raises ``NotJoined`` if the pool is closed meanwhile.
+        """
         try:
             while not self.is_closed:
                 time.sleep(next(search))
@@ -73,15 +81,17 @@ class ConnectionPool:
             self._idle.append(connection)
         else:
             connection.socket.close()
-        if self.is_closed or not connection.is_usable:  # the other connections probably lead to the same node
+        # If this connection has failed, the idle ones are probably broken too, because they lead to the same node.
+        if self.is_closed or not connection.is_usable:
             self._close_idle()
 
     def close(self) -> None:
-        """Open calls raise ``NotJoined``. Their threads close their connections."""
+        """Close the pool. Open calls raise ``NotJoined``, and their own threads then close their connections."""
         self.is_closed = True
         self._close_idle()
         for connection in list(self._busy):
-            if connection.pid == os.getpid():  # a shutdown would also end the parent's call
+            # In a forked child, shutting down an inherited socket would also end the parent's call.
+            if connection.pid == os.getpid():
                 with suppress(OSError):
                     connection.socket.shutdown(socket.SHUT_RDWR)
 
@@ -100,7 +110,9 @@ class AttachedSession:
         self._pool = pool
         self._connection = connection
         self._on_progress = on_progress
-        self._is_in_step = True  # no read or write was cut short
+        # This is False during a read or a write, and stays False if that is interrupted. The byte stream may then be in
+        # the middle of a message, so the connection must not be reused.
+        self._is_in_step = True
 
     @property
     def is_usable(self) -> bool:
@@ -112,7 +124,8 @@ class AttachedSession:
             self.poll()  # The node may have been upgraded while this connection was idle.
         call, data = connection.begin(request, limits, self._on_progress)
         if not (connection.is_usable and self.send(data, call)) and not call.is_done:
-            connection.end(call, MustResend())  # the node has not got all of it
+            # The node has not received the whole request, so it is safe to send it again.
+            connection.end(call, MustResend())
         return AttachedAttempt(self, call)
 
     def send(self, data: bytes, call: OpenCall) -> bool:
@@ -123,7 +136,9 @@ class AttachedSession:
         self._is_in_step = False
         left = memoryview(data)
         while left and not call.is_done:
-            try:  # a program that restores the default action of SIGPIPE must survive a restart of its node
+            # ``NO_SIGPIPE`` lets a program survive a restart of its node, even if it has restored the default action of
+            # SIGPIPE.
+            try:
                 left = left[connection.socket.send(left, NO_SIGPIPE) :]
             except TimeoutError:
                 if not self.poll():
@@ -137,12 +152,14 @@ class AttachedSession:
     def wait(self, call: OpenCall) -> None:
         """Read until the call has an item, or has ended."""
         connection = self._connection
-        connection.heard_at = time.monotonic()  # while this thread did not read, the node could not be heard
+        # Measure the node's silence from now, because nobody was reading the connection before.
+        connection.heard_at = time.monotonic()
         check_at = connection.heard_at + CHECK_S
         while not (call.is_done or call.items):
             self._read()
             now = time.monotonic()
-            if now >= check_at and not self.poll():  # what has arrived counts, however late this thread reads it
+            # Read all pending data before checking timeouts, so that a reply counts even if this thread is late.
+            if now >= check_at and not self.poll():
                 check_at = now + CHECK_S
                 connection.expire(now)
 
@@ -226,6 +243,7 @@ class AttachedAttempt:
         return self._call.result()
 
     def next_item(self, until: float | None = None) -> bytes | None:
+        """Return the stream's next item, or None at its end. Send credit to the node, so that it sends more items."""
         call = self._call
         if not call.items and (credit := call.take_credit()):
             self._session.send(credit, call)

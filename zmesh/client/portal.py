@@ -54,7 +54,7 @@ class LoopPortal:
         self._context = contextvars.Context()
 
     def post(self, callback: Callable[[], object]) -> None:
-        """Have the loop call this. It takes no lock, so a finalizer may use it."""
+        """Schedule ``callback`` in the event loop. This method takes no lock, so a finalizer may use it."""
         self._queue.append(callback)
         if self._is_woken:
             return
@@ -75,7 +75,7 @@ class LoopPortal:
         return PortalSession(self, on_progress, owner)
 
     def failure(self) -> BaseException | None:
-        """The error for calls that will never end; None while they can."""
+        """Return the error that waiting threads must raise if the loop has ended, or None while it can run calls."""
         return NotJoined(LEFT) if self.loop is not None and self.loop.is_closed() else None
 
     def _take_queued(self) -> None:
@@ -85,7 +85,7 @@ class LoopPortal:
 
 
 class ThreadWaiter:
-    """Where one thread waits for its calls, and receives their progress meanwhile."""
+    """Blocks one thread until its call is ready, and meanwhile runs ``on_progress`` in that thread."""
 
     __slots__ = ("_on_progress", "_reports", "_wakeup", "portal")
 
@@ -102,7 +102,7 @@ class ThreadWaiter:
             self._wakeup.release()
 
     def report(self, progress: Progress) -> None:
-        """The ``on_progress`` that the loop calls."""
+        """Queue a progress report for the waiting thread. The event loop calls this method."""
         if self._reports is not None:
             self._reports.append(progress)
             self.wake()

@@ -1,7 +1,10 @@
-"""``RequestSender``: how an attached backend reaches its node, from asyncio and from blocking code alike.
+"""``RequestSender``: how a client sends requests to its node, from asyncio and from blocking code alike.
 
 Backends and public classes are written once, as coroutines. The sender of a blocking client blocks where that of an
 ``AsyncClient`` suspends, so the same coroutines finish in one step, and ``run_blocking`` needs no event loop.
+
+In a blocking client, a thread opens a ``NodeSession`` with one node, and each sending of a request is an ``Attempt``.
+If a request must be sent again, for example because the node has restarted, ``RequestQueue`` makes a new attempt.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class RequestSender(Protocol):
 
 
 class Attempt(Protocol):
-    """A request that one node has got. The methods that wait raise its error, or ``MustResend``."""
+    """One sending of a request to one node. The methods that wait raise the request's error, or ``MustResend``."""
 
     @property
     def must_resend(self) -> bool: ...
@@ -82,7 +85,7 @@ class NodeSession(Protocol):
 
 
 class SessionSource(Protocol):
-    """A ``BlockingClient``."""
+    """The methods of ``BlockingClient`` through which this module gets its sessions."""
 
     @property
     def _attaching(self) -> Attachment: ...
@@ -107,7 +110,8 @@ class RequestQueue:
         self.pending: deque[QueuedRequest] = deque()
         self._client = client
         self._on_progress = on_progress
-        self._sessions: list[NodeSession] = []  # earlier ones finish the calls that their nodes have begun
+        # New requests use the last session. Earlier sessions stay open, to finish the calls that they have begun.
+        self._sessions: list[NodeSession] = []
 
     def start(self, request: Request, limits: TimeLimits | None = None) -> None:
         queued = QueuedRequest(request, self._client._attaching)
@@ -151,6 +155,11 @@ class RequestQueue:
             self._sessions.pop().close()
 
     def _send(self, queued: QueuedRequest, until: float = inf) -> None:
+        """Start a new attempt at a request, in the latest session if possible.
+
+        A new session is needed if the latest one is unusable, or if it leads to the client's own node and that node
+        could not serve the request (``queued.miss``).
+        """
         session = self._sessions[-1] if self._sessions else None
         if session is None or not session.is_usable or (queued.miss is not None and not session.is_attached):
             session = self._client._session_for(queued, self._on_progress, until)
@@ -167,10 +176,11 @@ class RequestQueue:
 
 
 def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
-    """Make one request. Whatever ends the waiting cancels it."""
+    """Send one request and return its result. If the wait is interrupted, the request is cancelled."""
     limits = TimeLimits.of(request, client._attaching.config.request_timeout_s)
     session = client._idle_session(on_progress)
-    if session is not None:  # the fast path of an attached client, which saves about a tenth of its CPU time
+    # This fast path for an attached client saves about a tenth of its CPU time.
+    if session is not None:
         try:
             return session.start(request, limits).result()
         except MustResend:
@@ -270,7 +280,11 @@ def iterate_blocking(items: AsyncGenerator[T]) -> Generator[T]:
 
 
 def _next_blocking(items: AsyncGenerator[T]) -> T:
-    """Hide the generators from an event loop that runs in this thread, which would close them when it ends."""
+    """Return the next item of an async generator, without an event loop.
+
+    The async generator hooks are disabled meanwhile. Otherwise, an event loop that runs in this thread would register
+    the generator, and close it when that loop ends.
+    """
     hooks = sys.get_asyncgen_hooks()
     try:
         sys.set_asyncgen_hooks(None, None)
@@ -280,13 +294,17 @@ def _next_blocking(items: AsyncGenerator[T]) -> T:
 
 
 def shorten(error: BaseException, *expected: type[BaseException]) -> None:
-    """Leave only the program's own lines in the traceback, unless zmesh is at fault. A bare ``raise`` adds no line."""
+    """Remove zmesh's frames from the traceback of a ``NetworkError``, a Ctrl-C, or one of the ``expected`` errors.
+
+    An ``InternalError`` keeps its whole traceback. The caller should re-raise with a bare ``raise``, which adds no
+    frame.
+    """
     if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
         error.__traceback__ = own_lines(error.__traceback__)
 
 
 def plain_options(given: dict[str, Any]) -> Options:
-    """The options in types that the node's decoder takes: it closes a connection for any other."""
+    """Convert the options to the exact types that the node decodes. Any other type makes it close the connection."""
     priority = given.get("priority", MessagePriority.NORMAL)
     if type(priority) is not MessagePriority:
         raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")

@@ -17,7 +17,10 @@ from zmesh.node.clients.messages import CALLS, NAMED_NODES_VERSION, Failure, Op,
 
 
 class Stub:
-    """What a client knows of one function, with the options of one remote. It does no I/O; any thread may use it."""
+    """Builds the requests for one remote function with one set of call options, and decodes the replies.
+
+    A stub does no I/O, and any thread may use it.
+    """
 
     def __init__(self, callee: Callee, options: CallOptions) -> None:
         """Raises ``UsageError``."""
@@ -48,9 +51,14 @@ class Stub:
         )
 
     def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
-        """With the durable function at hand, the arguments are checked here, and no worker is needed."""
+        """Build the request that spawns a job.
+
+        If the client has the durable function itself and not only its name, the arguments are validated here. The job
+        can then be spawned while no worker is running.
+        """
         check_durable_name(self.name)
-        spawn_options(self.name, self.given)  # here, so that the user gets its warnings
+        # Check the options in this process, so that the user sees the warnings.
+        spawn_options(self.name, self.given)
         signature = self.callee.signature
         if signature is None or not self.callee.marks.durable:
             return self.request(Op.SPAWN, payload, job_id)
@@ -66,7 +74,7 @@ class Stub:
         return list(map(self.read, decode(data, type=list[bytes]))) if self.callee.is_stream else self.read(data)
 
     def read_all(self, data: bytes) -> dict[str, Any]:
-        """The result of ``all``."""
+        """Decode the reply to ``all``, which calls every worker: map each worker to its result or its exception."""
         return {worker: self._outcome(each) for worker, each in decode(data, type=Outcomes).items()}
 
     def _outcome(self, outcome: bytes | list[bytes] | Failure) -> Any:
@@ -79,7 +87,7 @@ class Stub:
             return error
 
     def own_error(self, failure: HandlerFailed) -> Exception:
-        """The exception that the function has raised, if it lists its class in ``raises``."""
+        """Rebuild the function's original exception if its class is in ``raises``. Otherwise, return ``failure``."""
         return own_error(failure, self.callee.marks.raises)
 
 

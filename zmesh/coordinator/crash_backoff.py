@@ -1,9 +1,10 @@
 """``CrashBackoff``: delays work that crashes its process, so that it cannot kill one node after another.
 
-A node stores an attempt before it calls the user's function, and deletes it when the function has ended or was
-cancelled, even if it has lost its lease by then. So an attempt stays only if its process has died, or if the function
-has blocked the event loop beyond the lease. The more attempts have stayed, the later the next one starts. Work that
-ends well, or runs for long, has them all deleted.
+Before a node calls the user's function, it writes a record of this *attempt* to the Raft store. It deletes the record
+when the function has ended or was cancelled, even if the node has lost its lease by then. So a record remains only if
+the process has died, or if the function has blocked the event loop for longer than the lease lasts. The more records
+remain, the longer the next node waits before it starts the work. The records are deleted once the work ends normally,
+or has run for a long time.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
 from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
-# The time from the start of the last attempt to the start of the next, by the number of crashed attempts. One or two
-# crashes may be the machines' fault. Work whose nodes are only killed now and then has run for longer than this, and so
-# does not wait.
+# ``SPACINGS_S[n]`` is the minimum time between the starts of two attempts, after n crashed attempts. The first delays
+# are short, because one or two crashes may be the machines' fault. The time counts from the previous start, so work
+# whose nodes are only killed now and then does not wait.
 SPACINGS_S: Final = (0.0, 0.0, 4.0, 30.0, 90.0, 300.0, 900.0, 3600.0)
 MAX_STORED_ATTEMPTS: Final = len(SPACINGS_S)
 # Work that blocks this many nodes at once gets the longest spacing.
@@ -41,7 +42,7 @@ Work = Callable[..., object]
 
 
 class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
-    """An entry in the Raft store."""
+    """The record of one attempt in the Raft store."""
 
     # The node's name and incarnation, separated by a space.
     process: str
@@ -123,7 +124,10 @@ class CrashBackoff:
             self._incidents.end(IncidentKind.WORK_GOES_ON, source=source)
 
     async def wait_for_backoff(self, min_s: Callable[[int], float] = lambda _count: 0.0) -> None:
-        """Delay the work, if earlier attempts demand it. ``min_s(count)`` may lengthen the spacing."""
+        """Wait until the next attempt may start, and report an incident meanwhile.
+
+        ``min_s(count)`` returns a lower bound for the time between two starts, given the number of crashed attempts.
+        """
         clock = self._store.clock
         # Start times are converted to the monotonic clock once, because the wall clock may be set back.
         began_at: dict[StoredAttempt, float] = {}
@@ -151,7 +155,10 @@ class CrashBackoff:
     # -- this node's attempt -------------------------------------------------------------------------------------------
 
     def start_writes(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
-        """The writes that must have been made before ``call``."""
+        """Return the writes that record a new attempt and drop the oldest records. Commit them before ``call``.
+
+        ``term`` is the lock under which the work will run.
+        """
         key = f"{self._prefix}{term.fencing_token:016x}"
         attempt = StoredAttempt(self._process(), self._wall_ms(), due_ms)
         self._own = (key, attempt)
@@ -183,7 +190,11 @@ class CrashBackoff:
         return self._is_at_fault
 
     def clearing_writes(self, *, has_ended: bool) -> tuple[Operation, ...]:
-        """The writes for work that has turned out well. Call ``cleared`` when they are made."""
+        """Return the writes that reset the backoff. Call ``cleared`` after committing them.
+
+        They delete the earlier attempts, except those that still hang. With ``has_ended``, they delete this node's
+        attempt too.
+        """
         keys = [key for key, attempt in self.earlier.items() if not self.hangs(attempt)]
         if has_ended and self._own is not None:
             own_key, _ = self._own

@@ -78,7 +78,7 @@ class Drainer:
         announce: Callable[[bool], None],
         settling_s: float,
     ) -> None:
-        """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
+        """``settling_s`` is the time for an announcement to reach all nodes, and for messages in flight to arrive."""
         self._registry = registry
         self._rpc = rpc
         plane.dispatcher.register_control(AskDrain, self._on_request)
@@ -131,6 +131,7 @@ class Drainer:
         sent: dict[Link, int] = {}
 
         def check(now: float) -> float:
+            """Resolve ``done`` if the node is drained. Returning ``now`` asks the timers to keep polling."""
             left = self.unfinished()
             has_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
             if loop.time() < settled or has_answers or left.handlers or left.queued or left.work:

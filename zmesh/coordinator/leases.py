@@ -52,10 +52,10 @@ class AdaptiveLease:
         validity_writes: ValidityWrites,
         incidents: IncidentLog,
     ) -> None:
-        """``term`` is held, and the validity that it was made with is the minimum.
+        """``term`` must be held already. Its initial validity becomes the minimum.
 
-        ``validity_writes(seconds)`` returns the writes that store another validity. One of them puts ``key``.
-        Unless that is the term's own key, call ``store_first`` before the work starts.
+        ``validity_writes(seconds)`` returns the writes that store a new validity, one of which must write ``key``. If
+        ``key`` is not the lock's own key, call ``store_first`` before the work starts.
         """
         self._name = name
         self._store = store
@@ -86,16 +86,18 @@ class AdaptiveLease:
         await self.extend()
 
     async def adapt(self) -> None:
-        """Follow the renewals until the term is lost. Safe to cancel, and to start again."""
+        """Adjust the validity to the latency of renewals until the lock is lost. Safe to cancel and to restart."""
         lease = self._lease
         held_leases = self._store.held_leases
         while not self._term.is_lost:
             if self._enough_for(held_leases.renewal_s) > lease.validity_s:
                 await self.extend()
             elif (shorter_s := self._enough_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
+                # Renewals have become quick. Use the shorter validity now, but do not store it yet.
                 self._promised_until = lease.valid_until
                 lease.set_validity(shorter_s, is_in_use=True)
             elif self._may_be_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
+                # All renewals with the longer validity have expired, so the shorter one can be stored (rule 2).
                 self._stored_s = lease.validity_s
                 await self._write(lease.validity_s)
             await asyncio.sleep(CHECK_INTERVAL_S)
@@ -110,14 +112,20 @@ class AdaptiveLease:
             self._report_slowness()
 
     def _enough_for(self, renewal_s: float) -> float:
-        """The validity with which such renewals leave no gap. It doubles, so that few changes must be stored."""
+        """Return a validity that keeps the lease continuously valid if each renewal takes ``renewal_s``.
+
+        The result grows by doubling, up to the lease's TTL, so that few changes must be stored.
+        """
         validity_s = self._min_s
         while validity_s < RENEWALS * renewal_s:
             validity_s *= 2
         return min(validity_s, self._lease.ttl_s)
 
     async def _write(self, validity_s: float) -> bool:
-        """Store a validity. A write that has timed out may arrive late, and must not replace a later one then."""
+        """Store a validity, and return whether that succeeded.
+
+        The write is conditional on the key's revision, so that a write that arrives late cannot replace a newer one.
+        """
         self.announced_s = validity_s
         self._may_be_stored_s = max(validity_s, self._may_be_stored_s)
         is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
@@ -164,7 +172,9 @@ class LeaseValidityTable:
         return Put(key, b"%r" % validity_s) if validity_s > min_s else Delete(key)
 
     async def wait_for_expiry(self, min_s: float) -> None:
-        """Wait until no holder whose lease ended before this call relies on it. ``min_s`` is for those not listed.
+        """Wait until the last renewals of all former holders have expired.
+
+        ``min_s`` is the validity of the holders that have no entry in this table.
 
         If the store cannot be read, this waits until it can.
         """

@@ -81,7 +81,8 @@ class MemberEventHandler:
         self._is_scheduled = False
         # For each absent node, the timer that gives it up or forgets it.
         self._removals: dict[str, asyncio.TimerHandle] = {}
-        # Listed nodes that have shut down gracefully. Any other may only be suspended, and resend its messages later.
+        # These nodes are still in the registry, but have shut down gracefully. Any other absent node may only be
+        # suspended, and may resend its messages later.
         self._shut_down: set[str] = set()
         # How long each link has had data to send, but no connection.
         self._unreachable_s: dict[Link, float] = {}
@@ -138,6 +139,7 @@ class MemberEventHandler:
             self._incident(notice)
 
     def _handle_peer(self, notice: PeerNotice) -> None:
+        """Update the registry, the link and the subscriptions of a peer whose membership state has changed."""
         event = notice.event
         record = notice.event.record
         if record.incarnation < self._registry.incarnation_of(record.node_id):
@@ -175,7 +177,8 @@ class MemberEventHandler:
         record = notice.event.record
         relay = notice.path.relay
         if not notice.host:
-            # No route is known, as in a wide mesh. If the node has a relay, that is the likely path.
+            # No route is known, as in a large mesh whose nodes do not all contact each other. If the node has a relay,
+            # that is the likely path.
             relay = next((via.relay for via in record.via), "")
         # Until an address of the node has answered directly, list the first one that it announces.
         host = next(iter(record.hosts), "")
@@ -253,6 +256,7 @@ class MemberEventHandler:
         return now if self._unreachable_s else inf
 
     def _give_up(self, node_id: str, reason: str) -> None:
+        """Stop waiting for a node to return: close its link and drop its agents. It stays listed until ``_forget``."""
         self._close_link(node_id, reason)
         self._registry.forget_agents(node_id)
         self._agent_manager.forget_senders(node_id)

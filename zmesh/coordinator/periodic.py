@@ -142,7 +142,7 @@ class Periodic:
     # -- under the lease -----------------------------------------------------------------------------------------------
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
-        """Run the function at each interval, until the term is lost."""
+        """Run the function at each interval, until this node loses the singleton's lock, ``term``."""
         await self._backoff.reload()
         watching = self._tasks.spawn(self._backoff.report_hanging())
         try:
@@ -211,6 +211,7 @@ class Periodic:
         if not now_ms - due_ms >= 0:  # the clock was set back
             return now_ms + interval_ms
         missed = (now_ms - due_ms) // interval_ms
+        # Report the missed runs, unless a forward step of the wall clock explains them.
         if now_ms - due_ms - self._clock_steps.skipped_ms(interval_ms) >= interval_ms:
             runs = "a run" if missed == 1 else f"{missed} runs"
             reason = f"skipped {runs} of {self._name}: no node was available, or the previous run took too long"
@@ -248,6 +249,7 @@ class Periodic:
         self._incidents.begin(IncidentKind.RUN_OVERDUE, source=self._name, reason=reason)
 
     async def _read(self, term: Lock) -> Schedule:
+        """Return the stored schedule. Create it if it is missing, or update it to this node's interval and source."""
         item = await retry_until_available(self._store.value, self._key, ANSWER_S, backoff=STEADY_BACKOFF)
         if item is None:
             schedule = self._schedule(self._wall_ms() + self._interval_ms)

@@ -31,7 +31,7 @@ class ProcessDirectory:
         on_healed: Callable[[], None],
         may_be_busy: Callable[[str], bool],
     ) -> None:
-        """``on_healed`` is called when ``has_ended`` can answer again, after it has had to withhold an answer."""
+        """``on_healed`` tells callers to ask ``has_ended`` again, if a recent partition had made it return False."""
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
@@ -43,7 +43,10 @@ class ProcessDirectory:
         self._asked_about: set[str] = set()
 
     def note_change(self, node_id: str) -> bool:
-        """Return whether an answer about this node may be outdated now. Whoever still cares then asks again."""
+        """Note that a node's liveness has changed, and return whether ``is_gone`` was asked about that node.
+
+        If so, the earlier answer may be outdated, and the work that depends on it must ask again.
+        """
         was_asked = node_id in self._asked_about
         self._asked_about.discard(node_id)
         return was_asked
@@ -65,6 +68,7 @@ class ProcessDirectory:
         name, _, incarnation = process.partition(" ")
         self._asked_about.add(name)
         current = self._registry.incarnation_of(name)
+        # The registry does not list this incarnation. The process is gone only if a later one has replaced it.
         if not current or str(current) != incarnation:
             return self._is_known(process)
         link = self._links.get(name)
@@ -76,11 +80,11 @@ class ProcessDirectory:
         return not self.is_gone(process) and self._is_known(process)
 
     def are_enough_up(self, processes: Iterable[str]) -> bool:
-        """Whether so many of these are up that this process can leave revoking leases to them."""
+        """Whether at least ``MAX_REVOKERS`` of the processes are up, so that this one need not revoke leases itself."""
         return len(list(islice(filter(self.is_up, processes), MAX_REVOKERS))) == MAX_REVOKERS
 
     def is_unknown(self, process: str) -> bool:
-        """Whether this node has never heard of a process, although it is not cut off."""
+        """Whether this node has never heard of a process, and no partition explains that."""
         name, _, _ = process.partition(" ")
         # The registry lists a member only after a handshake, which a busy one has not answered.
         if self._may_be_busy(name):
@@ -104,7 +108,10 @@ class ProcessDirectory:
         return False
 
     def _is_known(self, process: str) -> bool:
-        """Whether the registry lists this process or a later one of its node. The store may name a new one sooner."""
+        """Whether the registry lists this process, or a later incarnation of its node.
+
+        A new process can appear in the Raft store before the registry knows it.
+        """
         name, _, incarnation = process.partition(" ")
         current = self._registry.incarnation_of(name)
         return bool(current) and (not incarnation.isdecimal() or int(incarnation) <= current)

@@ -32,7 +32,8 @@ POLL_INTERVAL_S: Final = 0.02
 ROUND_TRIP_S: Final = 2.0
 # If other work uses up the grace period, keyed agents get this long to stop before the application's shutdown code.
 LATE_KEYS_S: Final = 1.0
-HURRIED_KEYS_S: Final = 0.25  # The same if the grace period is cut short, as by ``--reload``.
+# Keyed agents get this long to stop if the grace period is cut short, for example by ``--reload``.
+HURRIED_KEYS_S: Final = 0.25
 
 
 class GracePeriod:
@@ -57,7 +58,7 @@ class GracePeriod:
     async def retire(self, coordination: Coordination) -> None:
         """Take no new work, and give the running work no time limit until ``wait`` is called.
 
-        Returns when the callers know that.
+        Returns once the other nodes have had time to learn that this node takes no new work.
         """
         self._stop_taking_work(coordination, inf)
         await self._wait_for_callers()
@@ -76,6 +77,7 @@ class GracePeriod:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at):
                     await self._wait_for_callers()
+            # Wait for calls and jobs first. ``_running`` also counts the slots of keyed agents, which stay for now.
             await _wait_until(lambda: self._running(coordination) == owned_slots(coordination), ends_at - loop.time())
         finally:
             keep_last_keys(coordination, is_on=False)
@@ -120,7 +122,7 @@ class GracePeriod:
                         await self._plane.requests.unless_dead(link, link.flush_control_messages())
 
     def _running(self, coordination: Coordination) -> int:
-        """Count the unfinished calls and jobs.
+        """Count the unfinished calls, jobs and singletons, and the slots of keyed agents that this node still owns.
 
         Agents without a handler are skipped: their messages may never be read.
         """

@@ -1,9 +1,12 @@
 """Work that one node of the mesh does at a time: ``Coordination.singleton``, on which ``periodic.py`` is built.
 
-The nodes that offer the work queue for a lock (``zmesh.state.strong.store``). Its holder does the work, so nothing
-moves when a node joins. The lease lasts for some seconds, so that a node whose event loop is blocked keeps it. Waiting
-for its end would make a take-over slow. So the next node in the queue revokes the lease of a node that counts as dead.
-That may be a mistake, so these rules ensure that two nodes never work at once:
+The nodes that offer the work queue for a lock (``zmesh.state.strong.store``). The lock's holder does the work, so
+nothing moves when a node joins. A *term* is one node's tenure of the lock, and is represented by a ``Lock`` object. A
+*step* of the work is the code between two suspensions of its coroutine.
+
+The lock's lease lasts for several seconds, so that a node whose event loop is blocked keeps it. Waiting for the lease
+to expire would make failover slow, so the next node in the queue revokes the lease of a node that counts as dead. That
+node may in fact be alive, so these rules ensure that two nodes never work at once:
 
 1. Each renewal of the lease is valid for ``validity_s``, counted from before the holder sent the request.
 2. No step of the work starts after that time, even if the process was suspended and its timers are late
@@ -130,6 +133,10 @@ class LeasedWork(Awaitable[T]):
         self.has_begun = False
 
     def __await__(self) -> Generator[Any, Any, T]:
+        """Drive the coroutine step by step, and check the lease before each step.
+
+        Once the work has been cancelled, it runs without that check, so that it can clean up.
+        """
         error: BaseException | None = None
         is_ended = False
         try:
@@ -418,7 +425,12 @@ class Singleton:
                 self._predecessor = None
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
-        """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
+        """Wait until the previous holder no longer relies on its lease, and mark the work as started.
+
+        A holder keeps a *marker* key in the store while it works, with a value such as "NODE INCARNATION trust 0.6".
+        The number is its validity in seconds. If the marker is still there, the previous holder has not confirmed that
+        it stopped.
+        """
         # The previous holder's lease ended before this time.
         acquired_at = self._store.clock()
         if (before := await self._store.value(self._marker_key, ANSWER_S)) is not None:

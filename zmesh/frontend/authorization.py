@@ -273,12 +273,15 @@ class Caller(ClientRights):
             super().decide(act, target)
 
     def _is_within_limits(self, act: str, target: str | int) -> bool:
+        """Whether the token's own limits (``zmesh token --may``) allow the action."""
         if (limits := self._limits) is None:
             return True
         everybody = limits.actor("", ())
         acts = zmesh.security.Act
         if isinstance(target, str):
             return limits.find(everybody, acts(act), target) is not None
+        # The target is an agent's id. The token needs the right to send to everyone, or to ask one of that agent's
+        # capabilities.
         if limits.find(everybody, acts.SEND, "everyone") is not None:
             return True
         agent = self.network.registry.agent(target)
@@ -386,6 +389,7 @@ class AuthorizedRequest:
         task = self._task
         self._task = None
         self.is_open = False
+        # Turn our own cancellation into ``Refused``, unless something else has cancelled the task too.
         if self._is_cancelling and task is not None and not task.uncancel() and self.refusal is not None:
             raise self.refusal from None
         if error is not None:

@@ -1,4 +1,8 @@
-"""Listing and deleting durable queue groups, for ``zmesh topics`` and ``zmesh doctor``."""
+"""Listing and deleting durable queue groups, for ``zmesh topics`` and ``zmesh doctor``.
+
+The members of a queue group share a topic's events, so that each event goes to one of them. A *durable* group also
+keeps its events while no member is running. A group is identified by its topic pattern and its queue name.
+"""
 
 from __future__ import annotations
 

@@ -13,18 +13,21 @@ from msgspec import Struct
 from zmesh.base.model import AgentMessage, MessagePriority, Overflow, now_ms
 from zmesh.frontend.errors import GONE, ClientGone
 
-MAX_EVENTS: Final = 1000  # This limits only a buffer that drops its oldest events.
+# This limit applies only to a buffer with ``DROP_OLDEST``.
+MAX_EVENTS: Final = 1000
 MAX_EVENT_BYTES: Final = 8 * 1024 * 1024
-EVENT_OVERHEAD_BYTES: Final = 256  # A buffer that drops new events counts this for each event instead.
+# A buffer with ``DROP_NEWEST`` limits only its bytes, and adds this overhead for each event.
+EVENT_OVERHEAD_BYTES: Final = 256
 # Bare PUB and SUB sockets queue 2,000 messages between them. A client can borrow room for as many events of 16 KiB.
 MAX_BORROWED_BYTES: Final = 32 * 1024 * 1024
 POOL_BYTES: Final = 8 * MAX_BORROWED_BYTES
 
 
 def message_numbers() -> Iterator[int]:
-    """Count up from the time in microseconds, which JavaScript's numbers still hold exactly.
+    """Return an iterator of message numbers, which starts at the current time in microseconds.
 
-    A client can outlive its node's process, and its late acknowledgement must not match a new message.
+    A client can outlive its node's process. Starting from the time keeps that client's late acknowledgement from
+    matching a new message. The numbers are still small enough for JavaScript to represent exactly.
     """
     return itertools.count(now_ms() * 1000)
 
@@ -75,10 +78,13 @@ class BufferedMessage(Struct, eq=False):
 class EventBuffer:
     """The messages for one client, from their arrival until they are handled.
 
-    A published event must not delay its publisher, so a full buffer borrows from its pool, and after that drops such
-    events, and counts them. A message that is addressed to the client's agent is never dropped: a direct one, a durable
-    one, or that of a queue group. Its handler lasts until ``end``, so the mailbox limits their number, and the mesh
-    learns their real outcome.
+    A published event must not delay its publisher. So a full buffer borrows memory from its ``BurstPool``. If that
+    fails too, the buffer drops an event and counts it as missed.
+
+    A message that is addressed to the client's agent is never dropped. This covers direct, durable and queue group
+    messages. For such a message, ``add`` returns a future, which the agent's handler awaits until ``end`` is called. So
+    the agent's mailbox limits the number of these messages, and the mesh learns whether the client has really handled
+    them.
     """
 
     def __init__(
@@ -89,14 +95,17 @@ class EventBuffer:
         *,
         sorts_by_priority: bool = False,
     ) -> None:
-        """``overflow`` is DROP_OLDEST or DROP_NEWEST. Buffers whose messages a client names must share ``numbers``."""
+        """``overflow`` is ``DROP_OLDEST`` or ``DROP_NEWEST``.
+
+        Clients refer to messages by number, so the buffers of one client must share the iterator ``numbers``.
+        """
         self.entries: dict[int, BufferedMessage] = {}
         self.is_closed = False
         self._drops_oldest = overflow is Overflow.DROP_OLDEST
         self._numbers = numbers
         self._quota = BurstQuota(pool or BurstPool(free_bytes=0))
         self._sorts_by_priority = sorts_by_priority
-        # These two have the entries that ``take`` has not returned.
+        # These two queues hold the entries that ``take`` has not returned yet.
         self._ordinary: OrderedDict[BufferedMessage, None] = OrderedDict()
         self._urgent: OrderedDict[BufferedMessage, None] = OrderedDict()
         self._events = 0
@@ -105,7 +114,10 @@ class EventBuffer:
         self._wakeup = asyncio.Event()
 
     def add(self, message: AgentMessage, *, waits: bool = False) -> asyncio.Future[AgentMessage | None] | None:
-        """Handle a message. With ``waits``, the handler of a published event lasts until ``end`` too."""
+        """Queue a message. Returns a future that ``end`` resolves, or None for a published event.
+
+        With ``waits``, a published event also gets a future, and is never dropped.
+        """
         outcome = None
         is_borrowed = False
         if waits or message.to_agent is not None:
@@ -163,7 +175,10 @@ class EventBuffer:
         return bool(self._ordinary or self._urgent or self._missed)
 
     async def take(self) -> BufferedMessage | int:
-        """Wait for the next message, or the number of events that are missing here. Call ``end`` for each message."""
+        """Wait for the next message, and return it. The caller must call ``end`` for each message.
+
+        If events were dropped at this point of the sequence, return their number instead.
+        """
         while not (self._urgent or self._ordinary or self._missed):
             self._wakeup.clear()
             await self._wakeup.wait()

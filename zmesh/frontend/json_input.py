@@ -18,7 +18,7 @@ from zmesh.serialization.json_syntax import describe_json_error
 # A value is shown down to this depth. Each level takes one of the 1,000 nested calls that Python allows.
 MAX_LEVELS: Final = 500
 TOO_DEEP: Final = "nested too deeply"
-# The outline of a text of this length takes about 50 ms.
+# ``outline`` ignores longer input. It needs about 50 ms for this many characters.
 MAX_OUTLINE_CHARS: Final = 256 * 1024
 
 # A token is a string, an opening bracket, a closing bracket, or the text between those.
@@ -71,7 +71,8 @@ def outline(text: str | bytes) -> dict[str, Any]:
 
 T = TypeVar("T")
 
-# A whole pair of surrogates, a single one, or any other escape, so that an escaped backslash is skipped with its pair.
+# This matches a complete surrogate pair, a lone surrogate, or any other escape. Other escapes must be matched too, so
+# that the second character of an escaped backslash is not mistaken for the start of an escape.
 _ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(?P<lone>u[dD][89a-fA-F]..)|.)")
 
 

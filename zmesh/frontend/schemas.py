@@ -13,12 +13,16 @@ _UNIONS: Final = ("anyOf", "oneOf")
 
 
 def linked(schema: dict[str, Any]) -> dict[str, Any]:
-    """A schema in which each ``$ref`` has the keywords of its definition. It is no larger than the original."""
+    """Return the schema with each ``$ref`` replaced by the keywords of its definition. The input is not modified.
+
+    References to one definition share its nested objects, so the result does not grow as it would with full inlining.
+    """
     if not isinstance(schema.get("$defs"), dict):
         return schema
     root = dict(schema)
     references = []
     pending: list[Any] = [root]
+    # Copy every nested dict and list, and collect the copies that have a ``$ref``.
     while pending:
         parent = pending.pop()
         if isinstance(parent, dict) and isinstance(parent.get("$ref"), str):
@@ -34,7 +38,10 @@ def linked(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _resolve(reference: dict[str, Any], definitions: dict[str, Any]) -> None:
-    """A definition may be a reference itself. One that leads nowhere, or in a circle, accepts anything."""
+    """Merge a definition into ``reference``, in place. The reference's own keywords take precedence.
+
+    The definition may itself be a reference. A dangling or circular reference adds no constraint.
+    """
     seen = set()
     while isinstance(name := reference.pop("$ref", None), str) and name not in seen:
         seen.add(name)
@@ -44,7 +51,11 @@ def _resolve(reference: dict[str, Any], definitions: dict[str, Any]) -> None:
 
 
 def alternatives(schema: object) -> list[dict[str, Any]]:
-    """The members of a union, however it is spelled or nested, each with one type; or else the schema itself."""
+    """Flatten a union into a list of its members. Any other schema gives a list with only that schema.
+
+    For example, ``{"type": ["string", "null"]}`` gives ``[{"type": "string"}, {"type": "null"}]``. Unions that use
+    ``anyOf`` or ``oneOf`` are flattened too, at any depth.
+    """
     found: list[dict[str, Any]] = []
     seen: set[int] = set()
     pending = [schema]
@@ -68,11 +79,15 @@ def _members_of(schema: dict[str, Any]) -> list[object]:
     for key in _UNIONS:
         if isinstance(schema.get(key), list):
             return list(schema[key])
-    parts = schema.get("allOf")  # how early versions of pydantic add a description to a reference
+    # Early versions of pydantic wrap a single reference in ``allOf`` to add a description to it.
+    parts = schema.get("allOf")
     return list(parts) if isinstance(parts, list) and len(parts) == 1 and "type" not in schema else []
 
 
 def split_definitions(schema: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """A schema without its ``$defs``, and those alone. They belong at the root of a schema that contains this one."""
+    """Return ``(the schema without "$defs", a dict with only "$defs")``.
+
+    Use this to embed the schema in a larger one, because the definitions must move to the root of that larger schema.
+    """
     definitions = {"$defs": schema["$defs"]} if "$defs" in schema else {}
     return {key: value for key, value in schema.items() if key != "$defs"}, definitions

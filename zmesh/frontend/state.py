@@ -73,7 +73,7 @@ class ClientState:
     def __init__(self, rights: ClientRights, timeout_s: float | None = None, *, keeps_packed: bool = False) -> None:
         """``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``.
 
-        A ``DistributedState`` has JSON in place of a packed value, unless ``keeps_packed`` is set.
+        Values that were stored as packed MessagePack are returned as JSON, unless ``keeps_packed`` is set.
         """
         self._keeps_packed = keeps_packed
         self._rights = rights
@@ -85,7 +85,10 @@ class ClientState:
         return self._state.may_read(key) and self._rights.may(READ, key)
 
     def _shows(self, key: str) -> bool:
-        """Whether a list or a watch has a key. It is counted if an observed policy would leave it out."""
+        """Whether a list or a watch may include this key.
+
+        During a dry run of a policy (``zmesh policy observe``), ``decide`` counts the keys that the policy would hide.
+        """
         if is_shown := self.may_read(key):
             self._rights.decide(READ, key)
         return is_shown
@@ -109,7 +112,10 @@ class ClientState:
     async def read(
         self, key: str, consistency: ConsistencyLevel, *, with_conflicts: bool, with_other: bool = False
     ) -> KeyState:
-        """Like ``get``. With its conflicts, a key is also readable if its conflict policy is ``KEEP_ALL``."""
+        """Read a key's value, optionally with its concurrent values and its CRDTs (see ``KeyState``).
+
+        With ``with_conflicts``, a key whose conflict policy is ``KEEP_ALL`` does not raise ``ConcurrentWrites``.
+        """
         self._rights.check(READ, key)
         contents = await self._contents(key) if with_other and consistency is EVENTUAL else {}
         return await self._read(key, consistency, contents, with_conflicts=with_conflicts)
@@ -153,7 +159,7 @@ class ClientState:
         return [key for key in await self._state.keys(prefix) if self._shows(key)]
 
     async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
-        """The same keys, each with a kind and a value."""
+        """Return ``(key, kind, value)`` for each key with this prefix that the caller may read."""
         if is_strong:
             values = await self._state.strong_items(prefix, **self._limit)
             found = [(key, STRONG, readable_bytes(value)) for key, value in values.items()]
@@ -175,7 +181,8 @@ class ClientState:
         Keys are left out while the caller may not read them, and are yielded as soon as it may. Each is read after
         ``until_ready()``.
         """
-        # The keys of which the caller has a value, and for each whether it may have missed changes.
+        # This has the keys whose values the caller has received. A key maps to True if the caller has since lost the
+        # right to read it, and so may have missed changes.
         shown: dict[str, bool] = {}
         stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
         try:
@@ -190,6 +197,7 @@ class ClientState:
                         if contents:
                             shown[key] = False
                             yield key, contents
+                        # Report a removal only if the caller has seen the key.
                         elif contents is not None and shown.pop(key, None) is not None:
                             yield key, contents
         finally:
@@ -311,7 +319,7 @@ class ClientState:
         return WriteResult(written, {STRONG: written}) if self.may_read(key) else WriteResult()
 
     async def delete_strong(self, key: str, *, revision: int | None = None) -> bool:
-        """Remove a strong key, as ``put_strong`` writes it. Returns as ``delete`` does."""
+        """Delete a strong key. ``revision`` is a condition as in ``put_strong``, and the result is as in ``delete``."""
         with self._writing_strong(key, revision) as fence:
             existed = await self._state.strong(key, **self._limit).delete(fence=fence)
         return existed or not self.may_read(key)

@@ -1,4 +1,4 @@
-"""Payloads as one line for people, in a terminal or in the dashboard."""
+"""Summarizes a message's payload in one readable line, for a terminal or the dashboard."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ MAX_SUMMARY_CHARACTERS: Final = 4000
 
 
 def summarize(payload: bytes, encoding: Encoding) -> str:
-    """A payload in one line, for people. A value is JSON, in which long arrays, lists and strings are abbreviated.
+    """Return a one-line summary. An encoded value is shown as JSON, with long arrays, lists and strings cut short.
 
-    Unlabelled bytes are shown as text. They may be a packed value, which is only offered as a hint beside them.
+    A payload without an ``encoding`` is shown as text. If it also decodes as MessagePack, that reading is appended as
+    "(as packed: ...)".
     """
     value = _value_summary(payload, is_json=encoding == Encoding.JSON)
     if encoding and value is not None:

@@ -1,4 +1,8 @@
-"""Reports the tokens and ZeroMQ keys that are in use and about to expire."""
+"""Reports the tokens and ZeroMQ keys that are in use and about to expire.
+
+Renewing a token gives it a new *secret* under the same name. So one token can have several secrets, each with its own
+digest and expiry time, and this module tracks their use separately.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,12 @@ logger = logging.getLogger("zmesh.gateway")
 
 DAY_MS: Final = 86_400_000
 CHECK_S: Final = 10.0
-# A token is about to expire in the last quarter of its lifetime, but no earlier than a certificate is.
+# The warning starts in the last quarter of a token's lifetime, but at most 30 days before its end, as for certificates.
 WARNING_SHARE: Final = 0.25
 MAX_WARNING_MS: Final = 30 * DAY_MS
 # A token counts as in use for this long after a request, which covers a weekly job.
 IN_USE_S: Final = 8 * 86_400.0
-# Once a later secret of the token is in use, this much silence shows that all clients have switched to it.
+# Once a newer secret is in use, an old secret that stays unused for this long is assumed to have no clients left.
 SWITCHED_S: Final = 60.0
 # A token with a shorter lifetime, such as a web page's, is meant to expire while it is in use. That is no fault.
 SHORT_LIVED_MS: Final = DAY_MS
@@ -45,6 +49,7 @@ class ExpiringToken(NamedTuple):
 def expiring_tokens(network: AgentNetwork) -> list[ExpiringToken]:
     """Check the tokens of all gateways of a node now, and return those that expire, the most urgent first."""
     found = sorted(each for monitor in _monitors.get(network, ()) for each in monitor.check())
+    # Keep only the most urgent entry for each name.
     return sorted({each.name: each for each in reversed(found)}.values())
 
 
@@ -85,7 +90,7 @@ class ExpiryMonitor:
             self.check()
 
     def check(self) -> list[ExpiringToken]:
-        """Return the secrets that expire, and begin and end their problems."""
+        """Return the secrets that are in use and about to expire, and update the ``token_expires`` incidents."""
         try:
             found = list(self._find())
         except KeystoreError:  # Requests report that the file is unreadable.

@@ -1,4 +1,4 @@
-"""Topics for the frontends and the commands: listing and observing them, and the way to ``zmesh.topics.local``."""
+"""Lists, observes, publishes to and subscribes to topics, on behalf of gateway clients and ``zmesh`` commands."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ from zmesh.topics.backend import PLAIN, PackedEvent, PublishBatch, PublishOption
 logger = logging.getLogger("zmesh.gateway")
 
 PUBLISH: Final = "publish to"
-MAX_UNCONFIRMED: Final = 5000  # More would evict most other entries of the loss log.
+# A ``ClientFeed`` remembers at most this many unconfirmed events. Recording more as lost would evict most other entries
+# of the loss log.
+MAX_UNCONFIRMED: Final = 5000
 UNCONFIRMED_S: Final = 60.0  # A client that never confirms events is assumed to read each within this time.
 
 
@@ -197,7 +199,10 @@ async def join_topic(network: AgentNetwork, agent: Agent, options: SubscribeOpti
 
 
 def is_event(message: AgentMessage, topic: str) -> bool:
-    """Whether a message for a subscription's agent was published. Refuses a direct one. Every agent gets broadcasts."""
+    """Whether a message that has reached a subscription's agent is an event of a topic.
+
+    Returns False for a broadcast, which every agent receives. Raises ``HandledElsewhere`` for a direct message.
+    """
     if message.group is None and message.to_agent is not None:
         raise HandledElsewhere(f"this agent only subscribes to {topic!r}: publish the message there")
     return message.group is not None
@@ -252,7 +257,7 @@ class ClientFeed:
                 await agent.close()
 
     def set_away(self, *, is_away: bool) -> None:
-        """Have publishers prefer the other members of the queue group, or end that."""
+        """While ``is_away`` is true, publishers prefer the other members of this client's queue group."""
         if self.agent_id is not None and is_away != self.is_away and self._rights.network.is_joined:
             self.is_away = is_away
             manager = node_of(self._rights.network).agent_manager

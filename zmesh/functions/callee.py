@@ -33,7 +33,7 @@ MAP_AHEAD: Final = 64
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
-# In the overloads of ``remote``, this stands for ``Context``, which is defined above the network that has that method.
+# In the overloads of ``remote``, this stands for ``Context``, which belongs to a higher layer and cannot be imported.
 ContextT = TypeVar("ContextT", bound=ContextParameter)
 
 
@@ -127,7 +127,7 @@ class Callee(NamedTuple):
         return self.read if self.info is None else read_untyped
 
     def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        """Whether only the function's description can tell if the classes of these arguments must be named."""
+        """Whether ``pack`` needs the function's description, to decide if objects must be tagged with their class."""
         return self.signature is None and has_instances([*args, *kwargs.values()])
 
     def pack(

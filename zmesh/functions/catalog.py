@@ -1,6 +1,7 @@
 """``Catalog``: which functions the mesh has, who serves them, and their descriptions.
 
-The registry has only a hash of each description. The description itself is fetched once, from any agent with that hash.
+A *description* is a function's ``FunctionInfo``, which includes the schema of its arguments. The registry has only a
+hash of each description. The description itself is fetched once, from any agent with that hash.
 """
 
 from __future__ import annotations
@@ -239,7 +240,7 @@ class Catalog:
         return not young or young <= {worker.node_id for worker in self.workers()}
 
     async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0, node: str | None = None) -> bool:
-        """Wait until a responsive node serves the function, or it is known that none does. Returns which it is.
+        """Return True once a responsive node serves the function, or False once it is clear that none does.
 
         ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. With ``node``, only the workers
         of that node or machine count. Raises ``RequestTimeout``.
@@ -271,7 +272,10 @@ class Catalog:
         return True
 
     def _undiscovered(self, node: str | None) -> set[str]:
-        """The slow nodes that a call waits for. Some are known only by address, so an unknown name may be any."""
+        """Return the nodes that have not responded yet, and that a call to ``node`` must wait for.
+
+        Some of them are known only by address. So if no known node has the name ``node``, any of them could be the one.
+        """
         undiscovered = self._initial_sync.undiscovered()
         if node is None or not self._registry.table.nodes_named(node):
             return undiscovered
@@ -367,9 +371,10 @@ class Catalog:
         ]
 
     async def _ask_about_job(self, name: str, payload: bytes) -> bytes | None:
-        """The answer of a worker; None if there is none in time. Raises ``InvalidArguments`` if all versions do.
+        """Send a request about a job's arguments to a worker. Returns its answer, or None if none comes in time.
 
-        A worker leaves a job that it cannot decode to the others, so during a deploy one version is enough.
+        During a deploy, workers run different versions of the function. A worker leaves a job that it cannot decode to
+        the others, so this raises ``InvalidArguments`` only if every version rejects the arguments.
         """
         workers: dict[Version, FunctionInstance] = {}
         for worker in self._durable_workers(name):

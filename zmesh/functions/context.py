@@ -1,4 +1,4 @@
-"""What a function knows of the call or the job that it runs for. ``zmesh.Context`` is its public face."""
+"""The implementation of ``zmesh.Context``: the state of the call or job for which a function is running."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class Invocation:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether its task was cancelled, for example because the node leaves."""
+        """Whether the function's task was cancelled, for example because the node is leaving."""
         raise NotImplementedError
 
     @property
@@ -96,7 +96,7 @@ class Invocation:
         raise NotImplementedError
 
     def emit(self, json: bytes) -> None:
-        """Only a job has an output. Any thread may call this."""
+        """Append a value to a job's output. In a plain call, this does nothing. Any thread may call this."""
 
     def key(self, name: str) -> str:
         raise NotImplementedError
@@ -114,7 +114,7 @@ class Invocation:
         )
 
     def thread_began(self) -> Callable[[], None] | None:
-        """Returns what to call when that thread has ended its work."""
+        """Note that a thread starts to work for this invocation. Returns a callback for when it is done, or None."""
         return None
 
     def call_in_thread(self, threads: ThreadPool, call: Callable[[], Any]) -> Awaitable[Any]:
@@ -126,7 +126,7 @@ class Invocation:
         self._function_name = function_name
 
     def describe(self, step: str | None = None) -> CallInfo:
-        """What middleware learns of a step, or else of the job itself."""
+        """Return the ``CallInfo`` that middleware gets for the named step, or for the whole job if ``step`` is None."""
         return CallInfo(
             kind="job" if step is None else "step",
             function=self._function_name,
@@ -150,7 +150,7 @@ class Invocation:
 
 
 class JobInvocation(Invocation):
-    """What remotes need of the job in which they are called."""
+    """The interface through which a ``Remote`` reaches the job whose code is calling it."""
 
     @property
     def is_running_here(self) -> bool:
@@ -164,7 +164,7 @@ class JobInvocation(Invocation):
     async def retry_call(
         self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
     ) -> T:
-        """Repeat a call that has raised ``error``, while its errors are those of the mesh, for up to ``limit_s``."""
+        """Retry a call that has raised ``error``, for up to ``limit_s``, as long as it fails because of an outage."""
         raise NotImplementedError
 
     async def spawn(
@@ -194,7 +194,8 @@ class PlainCall(Invocation):
         super().__init__(threads, step_threads)
         self.actor = actor
         self._message = message
-        self._raises = raises  # a step is not retried for these
+        # A step that raises one of these exceptions is not retried.
+        self._raises = raises
         self._keys: Counter[str] | None = None
         self._is_stopped = False
 
@@ -232,13 +233,15 @@ class PlainCall(Invocation):
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message
         origin = self._message._origin
-        if origin is not None and origin.on_progress is not None:  # a durable message shows that it is not stuck
+        # For a durable message, progress also proves that its handler is not stuck.
+        if origin is not None and origin.on_progress is not None:
             origin.on_progress(message._number)
         outbox = origin.outbox if origin is not None else None
         if outbox is not None and has_room(outbox, message.from_agent):
             outbox.append_progress(message, encode_progress(fraction, text))
 
     def key(self, name: str) -> str:
+        """Return an idempotency key, derived from the message's id, ``name``, and how often ``name`` was used."""
         if self._keys is None:
             self._keys = Counter()
         keys = self._keys

@@ -267,7 +267,10 @@ def _mark_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionTy
 
 
 def actor_options_of(value: object) -> ActorOptions | None:
-    """The options of a class that has ``@zmesh.actor`` itself, or None. This triggers no proxy."""
+    """Return the options of a class that is decorated with ``@zmesh.actor``, or None. Subclasses do not count.
+
+    The check is safe for lazy proxy objects, such as Flask's ``request``.
+    """
     return vars(value).get(ACTOR_ATTRIBUTE) if issubclass(type(value), type) else None
 
 
@@ -343,7 +346,7 @@ def check_durable_name(name: object) -> str:
 
 
 def is_decorated(value: Any) -> bool:
-    """Whether a value has ``@zmesh.function``. This triggers no proxy, such as Flask's ``request``."""
+    """Whether a value has ``@zmesh.function``. The check does not evaluate lazy proxies, like Flask's ``request``."""
     kind = type(value)
     if kind in (MethodType, staticmethod, classmethod):
         return is_decorated(value.__func__)

@@ -1,7 +1,8 @@
 """How an exception that a function lists in ``raises`` is sent to its caller (docs/spec/14-functions.md).
 
-The caller chooses among the classes that its own ``raises`` lists, and those of their subclasses that it has loaded.
-Nothing is imported. No constructor runs, because constructors often take other arguments than the exception keeps.
+The worker sends the names of the exception's class and base classes, with its ``args`` and attributes. The caller looks
+for a matching class among those in its own ``raises`` and their loaded subclasses, and never imports anything. It
+rebuilds the exception without calling the constructor, whose parameters often differ from the stored ``args``.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MAX_CLASSES: Final = 32
 
 
 class Details(msgspec.Struct, array_like=True):
-    """An exception beyond its name and text. Each value is packed by itself, and is missing if it cannot be."""
+    """The data needed to rebuild an exception. Each value is serialized separately, and omitted if that fails."""
 
     # The module and the name of the exception's class and of its bases, the most specific first.
     classes: list[tuple[str, str]]
@@ -35,7 +36,7 @@ class Details(msgspec.Struct, array_like=True):
 
 
 def expected_error(error: Exception, listed: Classes) -> ExpectedError:
-    """The answer for an error that is an instance of a listed class. It has the name of that class."""
+    """On the worker: convert an exception into a reply. ``listed`` has the classes in the function's ``raises``."""
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, listed)]
     named = next((kind for kind in ancestry if kind in listed), listed[0])
     classes = [(kind.__module__, kind.__name__) for kind in ancestry[:MAX_CLASSES]]
@@ -47,7 +48,7 @@ def expected_error(error: Exception, listed: Classes) -> ExpectedError:
 
 
 def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
-    """The error as the function has raised it; the failure itself if the caller does not list its class."""
+    """On the caller: rebuild the function's exception, or return ``failure`` if ``listed`` has no matching class."""
     if not failure.is_expected:
         return failure
     try:
@@ -73,14 +74,19 @@ def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Ex
         known += [
             subclass for subclass in kind.__subclasses__() if subclass not in known and not is_substitute(subclass)
         ]
-    # The module only decides between classes of the same name, because a stub or a script has another module.
+    # Match by class name, and use the module only to break ties. The caller may define the class in another module,
+    # such as a stub or a script.
     for module, name in names:
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
         yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
 
 
 def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exception], text: str) -> Exception:
-    """Build an error whose ``str`` is ``text``. If ``kind`` gives another one, use a subclass of the same name."""
+    """Build an exception whose ``str`` is ``text``.
+
+    If an instance of ``kind`` prints differently, use a *substitute*: a subclass of the same name that overrides
+    ``__str__``.
+    """
     error = build(kind)
     # A long text arrives truncated, so only its beginning is compared.
     if text_of(error).startswith(text):
@@ -103,7 +109,7 @@ def is_substitute(kind: type) -> bool:
 
 
 def blank(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
-    """An instance without attributes. Raises ``TypeError`` for a class that only its constructor can make."""
+    """Create an exception without calling its constructor. Raises ``TypeError`` if the class does not allow that."""
     built_in: Any = kind
     while built_in.__module__ != "builtins":
         # Among several bases, ``__base__`` is the one that determines the memory layout.

@@ -66,7 +66,7 @@ def middleware(generator: Declared, /) -> Declared:
 
 
 def is_middleware(value: object) -> bool:
-    """Whether a value has ``@zmesh.middleware``. This triggers no proxy, such as Django's ``settings``."""
+    """Whether a value has ``@zmesh.middleware``. This does not evaluate lazy proxies, like Django's ``settings``."""
     return type(value) in (FunctionType, MethodType, partial) and hasattr(value, MIDDLEWARE_ATTRIBUTE)
 
 
@@ -127,7 +127,11 @@ class MiddlewareChain:
     async def stream(
         self, info: CallInfo, call: Call, items_of: Callable[[Call], AsyncGenerator[Any]], *, is_plain: bool
     ) -> AsyncGenerator[Any]:
-        """The items of a stream. ``items_of`` makes a call and iterates over its result, sync code in one thread."""
+        """Yield the items of a streaming function, with the middleware around the whole iteration.
+
+        ``items_of(call)`` makes the call and iterates over its result, running all sync code in one thread.
+        ``is_plain`` is true for a sync function.
+        """
         async with AsyncExitStack() as stack:
             await self._enter_async(stack, info)
             if is_plain:
@@ -140,6 +144,7 @@ class MiddlewareChain:
                             yield item
                 if source is None:
                     return
+                # The sync function has returned an async source of items, so continue on the event loop.
                 call = partial(getattr, source, "value")
             with self._sync_entered(info):
                 async with aclosing(items_of(call)) as items:
@@ -167,7 +172,10 @@ class MiddlewareChain:
 
 @contextmanager
 def _around(generator: Any) -> Iterator[None]:
-    """Unlike ``contextmanager`` alone, this never suppresses an exception: the function would have no result."""
+    """Run a middleware generator around a block.
+
+    The block's exception is raised even if the middleware swallows it, because the call would have no result.
+    """
     if next(generator, _RETURNED) is _RETURNED:
         raise _wrong_yields(generator)
     try:

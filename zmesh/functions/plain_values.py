@@ -1,6 +1,7 @@
 """Checksums of arguments that ignore what is new in each attempt of a job.
 
-They tell ``refund(17)`` from ``refund(42)``, and still recognize a prompt that contains the current time:
+A replay compares these checksums to decide whether a call repeats a recorded one. They must tell ``refund(17)`` from
+``refund(42)``, but still recognize a prompt that contains the current time. So they ignore *volatile* values:
 
 - A reading of a clock does not count, and neither does a value whose name says that it belongs to one request.
 - In prose and in chat messages, dates and random ids do not count either.
@@ -71,7 +72,8 @@ _PROSE_PATTERNS: Final = (
     _WEEKDAY,
     rf"\d\d?:\d\d{_AFTER_TIME}",
     r"datetime\.(?:datetime|date|time)\(\d+(?:, \d+)+",
-    # Whole seconds end in 2033, because ten digits that begin with 2 can be a phone number.
+    # Unix times in whole seconds are recognized only up to 2033, because ten digits that begin with 2 can be a phone
+    # number.
     r"1[7-9]\d{8}",
 )
 # The lookahead rejects most positions before each pattern is tried.
@@ -111,7 +113,11 @@ _MESSAGE_BODIES: Final = ("content", "parts", "text", "tool_calls", "call_id", "
 
 
 class _Place(Enum):
-    """Where a value is, which decides how much of it counts."""
+    """The context in which a value appears, which decides what its checksum ignores.
+
+    Under a name such as ``order_id`` (``ID``), strings and numbers are kept as they are. In ``DATA``, clock readings
+    are ignored. In a ``PROMPT``, dates and random ids are ignored too. A chat ``MESSAGE`` also loses its id fields.
+    """
 
     ID = auto()
     DATA = auto()
@@ -185,7 +191,8 @@ def _is_volatile(name: object, value: object, place: _Place) -> bool:
     if not isinstance(name, str):
         return False
     if _REQUEST_ID_NAME.fullmatch(name) or (place is _Place.MESSAGE and _ID_NAME.fullmatch(name)):
-        # A serial number is not random, as in ``approve(request_id=17)``. A query has its values in lists.
+        # A short serial number is data, as in ``approve(request_id=17)``. Unwrap a list of one item first, because a
+        # parsed URL query has its values in lists.
         only = value[0] if isinstance(value, list) and len(value) == 1 else value
         if isinstance(only, str):
             return not (only.isdecimal() and len(only) <= MAX_SERIAL_DIGITS)
@@ -209,7 +216,7 @@ def _plain(value: Any, place: _Place) -> Any:
     if isinstance(value, uuid.UUID):
         return "" if is_prose else value
     if isinstance(value, datetime.datetime | datetime.time):
-        # A whole minute is an appointment. A clock practically never returns one.
+        # A time on a whole minute is probably chosen, like an appointment, and not read from a clock. So it is data.
         return "" if is_prose or value.second or value.microsecond else value
     if type(value) is float and place is _Place.PROMPT and round(value, 6) != value:
         # So many decimals can come from a monotonic clock or a random generator.
@@ -251,7 +258,7 @@ def _plain_text(text: str, place: _Place) -> str:
 
 
 def _is_message(fields: Mapping[Any, Any]) -> bool:
-    """Whether these are the fields of a chat message. A role alone may be that of an employee."""
+    """Whether these are the fields of a chat message. A "role" field is not enough: an employee has one too."""
     kind = fields.get("type")
     # A message of pydantic-ai has its roles in its parts.
     has_role = "role" in fields or ("kind" in fields and "parts" in fields and "timestamp" in fields)

@@ -1,7 +1,8 @@
-"""The JSON schemas of resolved types.
+"""Builds JSON schemas from the ``Type`` objects into which ``zmesh.serialization`` resolves annotations.
 
-Each class and each named type is described once, in ``$defs``. Many MCP clients and form generators do not follow a
-``$ref``, so a definition is then written out in place, unless it is recursive or that would make the schema large.
+Each class and each named type is first described once, in ``$defs``. Many MCP clients and form generators do not follow
+a ``$ref``. So each definition is then *written out*, which means inlined in place of its references, unless it is
+recursive or that would make the schema large.
 """
 
 from __future__ import annotations
@@ -64,7 +65,8 @@ _NUMBER_KEYWORDS: Final = {
     "multiple_of": "multipleOf",
 }
 _PLACEHOLDER: Final = "$pydantic"
-# These keywords of pydantic are dropped: the first refers to definitions, and a set accepts repeated items after all.
+# These keywords are removed from pydantic's schemas. "discriminator" refers to definitions, which may be inlined or
+# renamed. "uniqueItems" is too strict, because a set accepts repeated items as input.
 _LEFT_OUT: Final = ("discriminator", "uniqueItems")
 
 
@@ -85,7 +87,8 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
         if field.name in descriptions and not has_own_description:
             properties[field.name]["description"] = descriptions[field.name]
         if field.name in defaults:
-            with suppress(Mismatch, RecursionError):  # only a default that a caller could send
+            # Show the default only if a caller could send it as JSON.
+            with suppress(Mismatch, RecursionError):
                 default = as_in_schema(field.type, defaults[field.name], dropped={})
                 decoded = Decoded(write(default, as_json=True), is_json=True)
                 Loader(decoded).load_whole(field.type, decoded.value)
@@ -164,7 +167,7 @@ class _Builder:
         return {"description": "any value"} if kind.annotation is object else {}
 
     def _is_described_by_pydantic(self, kind: Delegated) -> bool:
-        """Whether pydantic provides the schema. It reads all of its types, but writes only some."""
+        """Whether pydantic provides the schema. It decodes all delegated types, but encodes only some of them."""
         is_written = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
         return kind.adapter is not None and (is_written or not self._is_result)
 
@@ -269,7 +272,10 @@ class _Builder:
                 del schema["propertyNames"]
 
     def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
-        """The whole schema. The root, or each schema in ``written_out``, is no bare reference."""
+        """Complete ``root`` with its definitions, and inline those that are small enough.
+
+        Each schema in ``written_out``, by default the root, is inlined in any case if it is only a ``$ref``.
+        """
         while self._pending:
             name, kind = self._pending.pop(0)
             self._definitions[name] = self._definition(kind)
@@ -303,7 +309,7 @@ def _write_out(reference: Schema, definitions: dict[str, Schema]) -> None:
 
 
 def _replace(part: Schema, schema: Schema) -> None:
-    """Make a part a copy of a schema. The keywords that the part has stay."""
+    """Copy the keywords of ``schema`` into ``part``, in place. The part's own keywords take precedence."""
     merged = copied(schema) | part
     part.clear()
     part.update(merged)
@@ -321,6 +327,8 @@ def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, No
         counts.update(names)
     sizes: dict[str, int] = {}
     repeated = 0
+    # Each round accepts the definitions that use only accepted ones, so a recursive definition is never accepted. Every
+    # use after the first adds a copy, which counts toward ``MAX_REPEATED_BYTES``.
     for _ in range(MAX_INLINED_LEVELS):
         ready = [name for name in uses if name not in sizes and all(other in sizes for other in uses[name])]
         for name in ready:

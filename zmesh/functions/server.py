@@ -301,7 +301,7 @@ class FunctionServer:
 
     @property
     def is_slot_awaited(self) -> bool:
-        """Whether a call or a job waits for what the function's running work holds."""
+        """Whether a call or a job is waiting for a concurrency slot, or for an earlier attempt of a job to end."""
         has_waiting_calls = self.slots is not None and self.slots.has_waiting_calls
         return has_waiting_calls or (self.job_worker is not None and self.job_worker.keeps_jobs_waiting)
 

@@ -22,7 +22,11 @@ from zmesh.topics.reader import AsyncBatchStream
 
 
 class AsyncClientTopics(ClientPublisher):
-    """Uses the client's connection, except for bursts, whose threads share a blocking client."""
+    """Publishes and subscribes over the connection of an ``AsyncClient``.
+
+    A burst, which is a rapid series of events, is sent by a background thread instead (see ``publishing.py``). A thread
+    cannot use the async connection, so these threads share one ``BlockingClient``.
+    """
 
     def __init__(self, dispatcher: Dispatcher, bursts: Bursts | None = None, *, shares_burst: bool = False) -> None:
         super().__init__(dispatcher, bursts or Bursts(), shares_burst=shares_burst)
@@ -37,7 +41,11 @@ class AsyncClientTopics(ClientPublisher):
         return self._sharing
 
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
-        """Name a subscriber that publishes to its own topic, so that its node can see the cycle."""
+        """Publish an event.
+
+        If the caller is itself a subscriber of the topic, the request names that subscriber. Its node can then see that
+        a publisher who waits for this subscriber would be waiting for itself.
+        """
         if LocalNodes.exist and not options.durable:
             subscriber = load_small("zmesh.topics.local").current_subscriber_of(topic)
             if subscriber is not None:
@@ -54,7 +62,7 @@ class AsyncClientTopics(ClientPublisher):
         return await asyncio.wrap_future(burst.done)
 
     async def close(self) -> None:
-        """The blocking client ends when the last burst drops it."""
+        """Send all remaining events. The shared blocking client closes itself once no burst refers to it."""
         self._burst_client = None
         if self._sharing is not None:
             await self._sharing.close()

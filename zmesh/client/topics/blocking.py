@@ -181,7 +181,10 @@ class BlockingClientTopics(ClientPublisher):
     def __init__(
         self, sender: RequestSender, bursts: Bursts, background_limit: Callable[[], int], *, shares_burst: bool
     ) -> None:
-        """``background_limit`` returns the size limit of requests from another thread, or 0 if there can be none."""
+        """``background_limit()`` returns the maximum size of a request that a burst's background thread may send.
+
+        It returns 0 if no background thread may be used, in which case events are sent one by one.
+        """
         super().__init__(sender, bursts, shares_burst=shares_burst)
         self._background_limit = background_limit
 

@@ -16,10 +16,12 @@ IDLE_S: Final = 0.01
 
 
 class ReattachingStream:
-    """The ``BatchStream`` of a client.
+    """A subscription's stream of event batches, which switches to the machine's node when that becomes available.
 
-    A client's own node has no journal, so a subscription that stayed there would never get a durable event. A client
-    looks for the machine's node only when it makes a request, and a program that only subscribes makes no more.
+    A client that finds no node on its machine runs a node of its own. That node has no journal, so a subscription that
+    stayed there would never get a durable event. A client normally looks for the machine's node when it makes a
+    request, but a program that only subscribes makes no further requests. So this stream looks for the node
+    periodically.
     """
 
     def __init__(
@@ -39,10 +41,12 @@ class ReattachingStream:
         self.clock = self._stream.clock
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        """Return the next batch, or None at the end of the stream. Raises ``TimeoutError`` after ``timeout_s``."""
         self._bursts.skip_linger()
         deadline = inf if timeout_s is None else self.clock() + timeout_s
         while True:
             now = self.clock()
+            # Wake up at the caller's deadline, or when it is time to look for the machine's node, whichever is first.
             until = min(deadline, max(self._next_look, now + IDLE_S))
             try:
                 batch = await self._stream.receive(None if until == inf else max(0.0, until - now))

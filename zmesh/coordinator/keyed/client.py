@@ -1,10 +1,12 @@
 """Agents that are addressed by a key, such as an account's number: ``Coordination.keyed``.
 
-This module sends their requests. ``table.py`` knows which node has a key, ``host.py`` takes and hands over
-this node's slots, and ``runner.py`` runs its agents.
+This module sends requests to those agents. Keys are hashed into *slots*, and each slot is owned by one *host*, which is
+a node that runs the agents. ``table.py`` tracks the owners, ``host.py`` takes and hands over this node's slots, and
+``runner.py`` runs this node's agents.
 
-One agent on each node receives the requests for all keys of a name. So that a crowded key cannot use up the room of the
-others, a node has only ``KEY_WINDOW_BYTES`` of open requests for each key. Further ones wait where they are made.
+On each host, one ordinary agent receives the requests for all keys, so the keys share its buffer. To keep a busy key
+from filling that buffer, a sender limits its unanswered requests for each key to ``KEY_WINDOW_BYTES``. This limit is
+the key's *window*. Further requests wait on the sending node.
 """
 
 from __future__ import annotations
@@ -167,6 +169,7 @@ class KeyedAgents:
         used = self._open.get(key, 0)
         target = slot.target
         turn = TURN.get()
+        # A request from within another keyed agent could deadlock, so it runs under deadlock detection.
         if turn is not None and not turn.is_over:
             ask = partial(self._ask, key, slot, request, began, timeout_s, idempotent=idempotent)
             return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
@@ -236,13 +239,14 @@ class KeyedAgents:
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
     def _fail_if_unservable(self, key: str, slot: Slot) -> None:
-        """Raise if a request that nobody has taken should not wait for an owner."""
+        """Raise an error if it is pointless for an undelivered request to keep waiting for the key's next owner."""
         if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
             raise MinorityPartition(
                 f"the request was not delivered to {AgentKey(self.name, key)}: {self._store.absence}"
             )
         turn = TURN.get()
         is_own = slot.owner == self._own_agent.agent_id
+        # A draining node waits for its agents to finish, so an agent that waits here would block the drain.
         blocks_drain = self._ask_host_for_slots() and turn is not None and not turn.is_over
         if (self._is_closing and is_own) or ((blocks_drain or self._is_leaving) and not self._is_offered):
             raise PeerLost(
@@ -259,7 +263,7 @@ class KeyedAgents:
 
     @property
     def _is_offered(self) -> bool:
-        """Whether a node that is alive takes slots."""
+        """Whether any host is alive and not draining, and so can take over slots."""
         entries = (host.entry for host in self._table.hosts.values())
         return any(not entry.is_draining and not self._table.is_gone(entry.process) for entry in entries)
 
@@ -284,6 +288,7 @@ class KeyedAgents:
                 await admitted
         except (TimeoutError, asyncio.CancelledError) as error:
             queue.pop(admitted, None)
+            # If the request was admitted just before it was interrupted, give its room back.
             if admitted.done() and not admitted.cancelled():
                 self._release(key, size)
             if isinstance(error, TimeoutError):

@@ -1,8 +1,9 @@
 """A node that offers keyed agents: its lease, and the slots that it takes and hands over.
 
-Only the owner of a slot hands it over, once all agents of the slot have ended. A node's slots are attached to one
-lease, with the rules of ``singletons.py``: other nodes may revoke the lease of a node that counts as dead, and a free
-slot is not used until its last owner no longer relies on its lease.
+Keys are hashed into *slots*, and the table in the Raft store names each slot's owner (see ``table.py``). Only the owner
+hands a slot over, once all agents of the slot have ended. A node's slots are attached to one lease, with the rules of
+``singletons.py``: other nodes may revoke the lease of a node that counts as dead, and a free slot is not used until its
+last owner no longer relies on its lease. ``term`` is the ``Lock`` through which this node holds its lease.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ CLAIMED_AT_ONCE: Final = 64
 
 
 class KeyedHost:
-    """Keeps this node's entry in the table, and follows the plan.
+    """Registers this node as a host, and takes or hands over slots until they are divided as ``plan`` prescribes.
 
     After each change of the table, ``reconcile`` compares the slots that this node has with those that it should have,
     and starts a task for each difference: a claim or a hand-over. Each such task reconciles again when it ends.
@@ -53,7 +54,7 @@ class KeyedHost:
         ttl_s: float,
         has_ended: Callable[[str], bool],
     ) -> None:
-        """``entry`` is that of this node. The lease of a process is revoked when it ``has_ended``."""
+        """``entry`` describes this node. ``has_ended(process)`` says whether another host's lease may be revoked."""
         self._table = table
         self._runner = runner
         self._store = store
@@ -96,7 +97,7 @@ class KeyedHost:
         self.reconcile()
 
     def claim_free_slots(self) -> None:
-        """Take the slots that no other host will, if this node ``keeps_last_slots``: a request is waiting."""
+        """Claim the slots that no other host takes, because a request needs one. Requires ``keeps_last_slots``."""
         if self.keeps_last_slots and not self._needs_free_slots:
             self._needs_free_slots = True
             self.reconcile()
@@ -109,7 +110,7 @@ class KeyedHost:
     # -- the lease -----------------------------------------------------------------------------------------------------
 
     async def offer(self) -> None:
-        """Keep an entry among the hosts, and make another one when its lease is lost."""
+        """Register this node as a host, and register it again whenever its lease is lost."""
         retry = OfferRetry(self._name, self._store)
         while True:
             prefix = f"{self._table.prefix}node/{self._entry.process}/"
@@ -155,7 +156,7 @@ class KeyedHost:
         return self._own_entry(term, validity_s), self._validities.change(term, validity_s, self._entry.min_validity_s)
 
     async def _announce(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
-        """Write this node's entry. If the table still shows another one afterwards, ``reconcile`` does it again."""
+        """Update this node's entry in the table. If the entry is still outdated afterwards, ``reconcile`` retries."""
         with suppress(NetworkError):
             await self._store.transact(Txn((), (self._own_entry(term, adaptive_lease.announced_s),)), ANSWER_S)
         await asyncio.sleep(LEASE_CHECK_S)
@@ -167,7 +168,7 @@ class KeyedHost:
     # -- the plan ------------------------------------------------------------------------------------------------------
 
     def reconcile(self) -> None:
-        """Act on the table, which may have changed."""
+        """Compare the table with what this node should own and announce, and start tasks for the differences."""
         table = self._table
         term = self._term
         adaptive_lease = self._adaptive_lease
@@ -194,12 +195,14 @@ class KeyedHost:
         self.nodes_changed()
 
     def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
-        """Take free slots, use those of this node, and hand over those that it has too many of."""
+        """Claim the free slots that the plan assigns to this node, serve its own slots, and hand over the surplus."""
         table = self._table
         own = self._own
-        free = []
-        taken = []
+        to_claim = []
+        just_claimed = []
         moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        # If all hosts are draining, the plan frees every slot. During its grace period, this node keeps its slots
+        # instead, and also claims the free ones if a request needs them.
         if self.keeps_last_slots and all(host.entry.is_draining for host in table.hosts.values()):
             wanted = table.slots if self._needs_free_slots else ()
             moves = {number: own for number, slot in enumerate(wanted) if not slot.owner}
@@ -209,21 +212,21 @@ class KeyedHost:
             if number in self._moving or (slot.owner == own and slot.lease != own_host.lease):
                 continue
             if slot.owner == own and slot.was_free:
-                taken.append(number)
+                just_claimed.append(number)
             elif slot.owner == own and number in moves:
                 self._spawn(partial(self._hand_over, number), [number])
             elif slot.owner == own:
                 self._runner.serve(number, Fence(table.key_of(number), slot.revision), term)
             elif not slot.owner and moves.get(number) == own:
-                free.append(number)
-        if taken:
-            self._spawn(partial(self._serve_later, taken), taken)
-        for start in range(0, len(free), CLAIMED_AT_ONCE):
-            numbers = free[start : start + CLAIMED_AT_ONCE]
+                to_claim.append(number)
+        if just_claimed:
+            self._spawn(partial(self._serve_later, just_claimed), just_claimed)
+        for start in range(0, len(to_claim), CLAIMED_AT_ONCE):
+            numbers = to_claim[start : start + CLAIMED_AT_ONCE]
             self._spawn(partial(self._claim, numbers, own_host.lease), numbers)
 
     def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int]) -> None:
-        """Run a step for some slots, and leave them alone until it is done."""
+        """Run ``work`` in a task. ``_follow_plan`` skips the slots in ``numbers`` until that task is done."""
 
         async def step() -> None:
             await work()
@@ -283,7 +286,7 @@ class KeyedHost:
     # -- other hosts ---------------------------------------------------------------------------------------------------
 
     def nodes_changed(self) -> None:
-        """Revoke the leases of hosts that have died or restarted, if this node is the first one that is alive."""
+        """Revoke the leases of hosts that have died or restarted. Only the oldest living host does this."""
         hosts = self._table.hosts.values()
         term = self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
@@ -310,7 +313,7 @@ class KeyedHost:
             self._revoking.discard(host.lease)
 
     async def _revoke_if_ended(self, host: RegisteredHost, term: Lock) -> None:
-        """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
+        """Revoke a dead host's lease. Wait until this node's own lease is valid, to be sure that it is not isolated."""
         while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal
             await asyncio.sleep(LEASE_CHECK_S / 5)
         if self._has_ended(host.entry.process):

@@ -16,7 +16,7 @@ from zmesh.state.strong.store import StrongStore
 
 
 class KeyRouter(KeyedAgents):
-    """Tells a host which node owns a key, and gives it access to the turns of its own keys.
+    """Lets a higher layer look up the owner of a key, and run its own requests on this node's ``KeyedRunner``.
 
     This is a subclass so that its methods are no part of the public class.
     """
@@ -32,7 +32,7 @@ class KeyRouter(KeyedAgents):
         return self._store
 
     async def begin(self, agent: Agent, *, is_resting: bool) -> None:
-        """A refusal is not raised. The table and the host try again whenever the policy changes."""
+        """Start like ``KeyedAgents.begin``, but ignore ``Refused``: background tasks retry when the policy changes."""
         with suppress(Refused):
             await super().begin(agent, is_resting=is_resting)
 
@@ -53,7 +53,8 @@ class KeyRouter(KeyedAgents):
         if self._is_closing or (self._ask_host_for_slots() and not self._is_offered):
             raise UnknownAgent("its node is draining or shutting down, and no other node has taken over the key")
         if waited_s >= ABSENT_S and not self.owner_of(key):
-            # A store that could never be created is not absent. The error of a read explains that case too.
+            # ``absence`` does not cover a Raft store that could never be created. In that case, this read raises an
+            # error that explains the cause.
             await self._store.value(self._table.key_of(slot_of(key)), TIMEOUT_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):

@@ -1,8 +1,12 @@
 """The keyed agents of one name that run on this node: it starts them, gives them their turns, and stops them.
 
-Each key has a queue of its own. An agent that was made gets exactly one ``stop()``, in a turn like any other, and the
-key's next agent is made only after that turn. So a key never has two agents here, and code that hangs holds up only its
-own key, until its turn is abandoned.
+An agent does one thing at a time. A *turn* is one such activity: handling a message, or running ``stop()``. Keys are
+hashed into *slots*, which move between nodes as a whole. ``term`` is the lock whose lease lets this node serve its
+slots.
+
+Each key has its own queue of requests. Every agent gets exactly one ``stop()``, and the key's next agent is created
+only after that turn. So a key never has two agents here, and code that hangs blocks only its own key, until the runner
+abandons the turn.
 """
 
 from __future__ import annotations
@@ -194,6 +198,8 @@ class KeyedRunner:
         If the agent is idle and answers at once, no coroutine is needed.
         """
         data = message.payload
+        # The request consists of one byte with the key's length, the key, and the user's payload. An empty key marks a
+        # deadlock probe.
         begin = data[0] + 1
         key = data[1:begin]
         message.payload = data[begin:]
@@ -201,6 +207,7 @@ class KeyedRunner:
         now = self._clock()
         running = slot.keys.get(key)
         term = self._term
+        # The fast path below needs an idle agent, an open slot, and a lease that is known to be valid.
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
             return self.answer_with(message, key, None) if key else self._answer_probe(message.payload)
         running.used_at = now
@@ -254,6 +261,7 @@ class KeyedRunner:
         try:
             if len(self._busy) > BURST_KEYS:
                 await self._wait_to_start()
+            # Run the handler as soon as the lease is valid. If the lease is lost, tell the sender to retry.
             while self._term is not None and not turn.is_interrupted:
                 term = self._term
                 held_until = term.held_until
@@ -272,7 +280,10 @@ class KeyedRunner:
             self._end_turn(running, turn)
 
     def _wait_to_start(self) -> asyncio.Future[None]:
-        """Queue a turn of a burst. It never waits for other turns to end, because those may be waiting for it."""
+        """Return a future that lets a turn start in a later iteration of the event loop (see ``BURST_KEYS``).
+
+        The future does not depend on other turns ending, because those may be waiting for this one.
+        """
         loop = asyncio.get_running_loop()
         if not self._starting:
             loop.call_soon(self._start_turns, self._clock())
@@ -363,7 +374,7 @@ class KeyedRunner:
         return NOT_HERE
 
     def _report_failure(self, running: RunningKey, error: BaseException) -> None:
-        """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
+        """Report only the first error of each type, because a program may raise errors routinely to reject requests."""
         # Omit the error's message: it may quote a payload, and incidents go into the audit log.
         error_type = type(error).__name__
         where = "handle()" if running.agent is not None else "the factory"
@@ -560,8 +571,9 @@ class KeyedRunner:
     async def vacate(self, number: int, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> bool:
         """End all agents of a slot, and stop serving it. Returns False if that is no longer wanted.
 
-        The slot pauses, so that no turn begins. If its turns do not end soon, it serves its other keys again, and
-        pauses again when those turns have ended. Keys that are alternately busy could keep it for ever, so pauses grow.
+        The slot pauses, so that no new turn begins. If its running turns do not end soon, the slot serves its other
+        keys again, and pauses once more when those turns have ended. Keys that are busy alternately could prevent the
+        move forever, so the pauses grow longer.
         """
         slot = self._slots[number]
         began = self._clock()

@@ -1,4 +1,8 @@
-"""``KeyedStates``: the backend of the ``StrongValue`` that each keyed agent gets. It stores a large state in chunks."""
+"""``KeyedStates``: the backend of the ``StrongValue`` that each keyed agent gets. It stores a large state in chunks.
+
+A state that is too large for one value of the Raft store is split into *chunks*, which have keys of their own. The
+state's key then holds only a reference to the chunks.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,10 @@ class KeyedStates:
         return await self.run_write(write, partial(self._store.commit, txn, timeout_s, fence, ttl_s))
 
     def run_write(self, write: Put | Delete, commit: Commit) -> Awaitable[TxnDone]:
-        """Call ``commit`` with the writer that ``write`` needs. Raises ``MessageTooLarge``."""
+        """Call ``commit`` with a ``ChunkWriter`` if the old or the new state may have chunks, or else with the store.
+
+        Raises ``MessageTooLarge``.
+        """
         is_large = isinstance(write, Put) and self._is_large(write)
         if is_large or write.key in self._large_keys:
             return self._run_with_chunks(write, commit, is_large=is_large)
@@ -55,6 +62,7 @@ class KeyedStates:
 
     async def _run_with_chunks(self, write: Put | Delete, commit: Commit, *, is_large: bool) -> TxnDone:
         """Write, and then delete the chunks that the write has replaced."""
+        # Before the first large state is written, lock out the hosts of versions that cannot read chunks.
         if is_large and not self._table.has_barrier:
             barrier = Put(self._table.prefix + VERSION_BARRIER_KEY, msgspec.msgpack.encode(VERSION_BARRIER))
             await self._store.transact(Txn((), (barrier,)), TIMEOUT_S)
@@ -71,6 +79,7 @@ class KeyedStates:
         return done
 
     def _is_large(self, write: Put) -> bool:
+        """Return whether the value needs chunks. Raises ``MessageTooLarge`` if it is too large, or a host too old."""
         if not needs_chunks(write.value):
             return False
         checked_size(write.value, f"the state {write.key!r}")
@@ -83,7 +92,7 @@ class KeyedStates:
         return True
 
     async def collect_forever(self) -> NoReturn:
-        """Collect when ``collection_due`` is set, and then regularly for as long as there are any chunks."""
+        """Delete unused chunks whenever ``collection_due`` is set, and periodically while any state has chunks."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ABANDONED_AFTER_S if self._large_keys else None):

@@ -2,6 +2,9 @@
 
 Keys are hashed into ``SLOTS`` slots. Every node that uses the agents follows the table, so a look-up is local. The
 hosts divide the slots evenly, by a rule that gives all of them the same plan (``plan``).
+
+A *host* is a node that runs the agents. Below the table's prefix, each host has a key that starts with ``node/`` and
+holds its ``HostEntry``. A key such as ``slot/17`` holds the agent id of the host that owns slot 17.
 """
 
 from __future__ import annotations
@@ -51,9 +54,9 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
         return node_id
 
 
-# A host before version 0.6 would take the reference to a large state for the state. Before any host uses a free slot,
-# it waits for the longest validity in the table, so this permanent entry makes such a host wait forever. Callers of all
-# versions ignore the entry.
+# A host before version 0.6 would mistake the reference to a large state's chunks for the state itself. This permanent,
+# fake host entry locks such hosts out: they wait for the longest ``validity_s`` in the table before they use a free
+# slot, and so wait forever. Callers of all versions ignore the entry.
 VERSION_BARRIER: Final = HostEntry("~large-states 0", -1, is_draining=True, validity_s=1e9)
 VERSION_BARRIER_KEY: Final = "node/~large-states"
 
@@ -70,7 +73,8 @@ class RegisteredHost(msgspec.Struct, frozen=True):
 def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, int]:
     """The slots that must move so that all hosts have equally many, each with its next owner, or 0 for none.
 
-    As few slots as possible move. All nodes with the same table have the same plan.
+    ``owners`` has the agent id of each slot's owner, or 0 for a free slot. As few slots as possible move. All nodes
+    with the same table compute the same plan.
     """
     in_order = sorted(hosts, key=lambda host: host.since)
     # Duplicates are dropped, because a node that was cut off may have two entries for a while.
@@ -82,6 +86,7 @@ def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, in
     base, more = divmod(len(owners), len(active))
     ranked = sorted(active, key=lambda agent_id: (-held[agent_id], active.index(agent_id)))
     quota = {agent_id: base + 1 if rank < more else base for rank, agent_id in enumerate(ranked)}
+    # A slot moves if it has no active owner, or if its owner is above its quota.
     moving = []
     for slot in reversed(range(len(owners))):
         owner = owners[slot]
@@ -90,6 +95,7 @@ def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, in
         elif held[owner] > quota[owner]:
             held[owner] -= 1
             moving.append(slot)
+    # List each host once for every slot that it lacks, and pair that list with the moving slots.
     takers = iter([agent_id for agent_id in active for _ in range(quota[agent_id] - held[agent_id])])
     return dict(zip(sorted(moving), takers, strict=True))
 
@@ -165,6 +171,7 @@ class SlotTable:
                     await asyncio.sleep(RETRY_S)
 
     def _apply(self, items: Iterable[KeyValue], on_change: Callable[[], None]) -> None:
+        """Apply changed keys to the copy. An item's ``version`` is 0 if it was deleted, and 1 if it is new."""
         for item in items:
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
             if item.key == self.prefix + VERSION_BARRIER_KEY:
@@ -213,6 +220,6 @@ class SlotTable:
         return f"{self.prefix}slot/{number}"
 
     def host_of(self, agent_id: int) -> RegisteredHost | None:
-        """The host with this agent. A node that was cut off may have two entries for a while: then the older one."""
+        """Return the host with this agent id. After a partition, a node may briefly have two entries: use the older."""
         hosts = (host for host in self.hosts.values() if host.entry.agent_id == agent_id)
         return min(hosts, key=lambda host: host.since, default=None)

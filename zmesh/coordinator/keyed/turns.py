@@ -218,14 +218,16 @@ class Wait:
             await asyncio.sleep(pause_s)
 
     async def probe(self, number: int, path: Cycle) -> Cycle:
-        """Send a probe after the request. Returns the cycle that it has found, or nothing.
+        """Send a probe to the agent that this request is waiting for. Returns the cycle found, or an empty list.
 
-        All waits of a cycle see it on its way back. Only the smallest agent's wait fails, so the others continue.
+        The answer travels back through every wait of the cycle. Only the request of the agent whose name and key sort
+        first is made to fail, so that the other agents can continue.
         """
         step = WaitEdge(self._turn.agent, _awaits(self._turn.task, self._task))
         cycle = await self._send(DeadlockProbe(self._key, number, [*path, step]))
         if not cycle or not self._is_open:
             return []
+        # Rotate the cycle so that it begins with this agent.
         self.cycle = cycle[len(path) :] + cycle[: len(path)]
         is_victim = step.agent == min(edge.agent for edge in cycle)
         if is_victim and all(edge.is_certain for edge in cycle) and not self._scope.expired():
@@ -272,7 +274,7 @@ async def unless_deadlocked(
 
 
 def _awaits(waiting: object, task: object) -> bool:
-    """Whether a task is known to wait for another: it is that one, awaits it, or gathers it.
+    """Whether ``waiting`` is known to wait for ``task``: it is the same task, awaits it, or gathers it.
 
     An agent may also start a task that asks the agent itself, and not wait for it. That is no cycle. ``asyncio`` has
     no public way to distinguish the two. So if its attributes show no wait, the request runs until its own timeout.

@@ -1,6 +1,8 @@
 """Deadlock detection for the calls that an actor makes to actors (see ``zmesh/coordinator/keyed/turns.py``).
 
-A probe is sent to the method that is being called, so it needs neither a routing table nor another permission.
+An actor runs one call at a time, so actors that call each other in a cycle would wait forever. When a reply is late,
+the caller sends a *probe*, which follows the chain of waiting actors to see whether it leads back to the caller. The
+probe is an ordinary request to the method being called, so it needs no routing table and no extra permission.
 """
 
 from __future__ import annotations

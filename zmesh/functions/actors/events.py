@@ -1,6 +1,7 @@
 """The events of ``Context.publish_on_commit``.
 
-A call cannot fail once its state is stored. So its events are checked before that, and published afterwards.
+An actor's method uses these events to announce a change only if the change is stored. A call must not fail once its
+state is stored. So the events are validated before the state is written, and published afterwards.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""``ActorHost``: the part of an actor class that one node serves (docs/spec/14-functions.md)."""
+"""``ActorHost``: the part of an actor class that one node serves (docs/spec/14-functions.md).
+
+Each node that serves the class is a *host*, and each key belongs to one host, its *owner*. A call can arrive at any
+host, which forwards it to the owner if necessary. The owner runs the calls that may change a key one at a time, each in
+a *turn*: it loads the state, runs the method, stores the changes, and then replies. Read-only calls need no turn.
+"""
 
 from __future__ import annotations
 
@@ -89,8 +94,9 @@ class _NotOwner(ExpectedError):
 class ActorHost:
     """Serves the methods of one actor class.
 
-    A call is repeated only while no owner has begun it. Once one may have, a failure of the mesh reaches the caller as
-    ``PeerLost``, whereas ``MinorityPartition`` and ``UnknownAgent`` mean that the state is unchanged.
+    A host retries a call only while it is certain that no owner has started it. If an owner may have started the call,
+    a failure of the mesh reaches the caller as ``PeerLost``. In contrast, ``MinorityPartition`` and ``UnknownAgent``
+    mean that the state is unchanged.
     """
 
     _router: KeyRouter
@@ -116,8 +122,10 @@ class ActorHost:
             server = MethodServer(MethodType(function, cls), marks, self._runtime, network, middleware)
             self._methods[server.name] = _Method(server, marks.read_only)
         self.agents: dict[FunctionServer, Agent] = {}
-        self.subscribers: list[Agent] = []  # They call methods for events, and are closed with the host.
-        self._denial = ""  # why the policy does not let this node serve the actor
+        # These agents pass topic events to the actor's methods, and are closed with the host.
+        self.subscribers: list[Agent] = []
+        # This says why the policy forbids this node to serve the actor, or is "" if the policy allows it.
+        self._denial = ""
 
     async def start(self) -> None:
         """Take a share of the keys, and announce the methods. Closing ``agent`` stops both."""
@@ -165,7 +173,7 @@ class ActorHost:
     # -- finding the owner ---------------------------------------------------------------------------------------------
 
     async def _receive(self, method: _Method, message: ReceivedMessage) -> Any:
-        """The handler of a method's agent."""
+        """Handle a call of a method: run it here, or forward it to the key's owner. Retry while the key moves."""
         payload = message.payload
         if payload[:1] == DESCRIBE or (message.message_type is BROADCAST and message.group is None):
             return await self._answer_other(method, message)
@@ -239,7 +247,10 @@ class ActorHost:
             raise self._relayed(call, error) from None
 
     def _receive_forwarded(self, message: Any) -> bytes | Coroutine[Any, Any, bytes | None]:
-        """The handler of the keyed agents. A forwarded call names its caller, so only hosts may send one."""
+        """Handle a call that another host has forwarded, or a deadlock probe.
+
+        Only hosts may forward calls, because this node trusts the caller's name in the message.
+        """
         if not self.agents:
             raise _NotOwner
         if message.message_type is BROADCAST:
@@ -264,7 +275,7 @@ class ActorHost:
     def _run(
         self, server: MethodServer, message: ReceivedMessage, call: ActorCall
     ) -> Coroutine[Any, Any, bytes | None]:
-        """Raises ``_NotOwner``."""
+        """Run a call on this node. Raises ``_NotOwner`` if this node does not own the key."""
         if not call.is_read_only:
             return self._in_turn(server, message, call)
         state: Any = self._runner.agent_of(call.key.encode())
@@ -288,7 +299,11 @@ class ActorHost:
             raise self._not_applied(call, error) from None
 
     async def _in_turn(self, server: MethodServer, message: ReceivedMessage, call: ActorCall) -> bytes | None:
-        """Run a method in the key's turn. Its exceptions bypass the runner, since they are those of a function."""
+        """Wait for the key's turn, and run a method in it.
+
+        The method's exceptions are raised only after the turn, so that the runner does not report them as failures of a
+        keyed agent.
+        """
         failures: list[Exception] = []
 
         async def handle(state: Any) -> bytes | None:
@@ -317,7 +332,8 @@ class ActorHost:
         draft = Draft(self._codec, stored)
         call.instance = draft.instance
         reply = await server.run(message, call)
-        # A method that blocks the loop is late without having been cancelled, and one may also catch its cancellation.
+        # Store nothing if the caller has given up. The method may have returned anyway, because it blocked the event
+        # loop or caught its cancellation.
         if message.is_cancelled:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time")
         data = b"" if call.deletes_state else draft.encode()

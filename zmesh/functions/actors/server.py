@@ -14,7 +14,7 @@ from zmesh.messaging.outbox import ReceivedMessage
 
 
 class MethodServer(FunctionServer):
-    """A ``FunctionServer`` whose function is a method, bound to a placeholder that each call replaces."""
+    """A ``FunctionServer`` for a method. Each call supplies its own ``self``, in ``ActorCall.instance``."""
 
     def __init__(self, method: Any, *arguments: Any) -> None:
         super().__init__(method, *arguments)
@@ -36,7 +36,10 @@ class MethodServer(FunctionServer):
         return reply
 
     async def send_or_join(self, message: ReceivedMessage, items: object) -> bytes | None:
-        """Send items without ending their stream. A caller that has opened no stream gets them as one reply."""
+        """Send a generator's items to the caller's stream, and return None. The stream is left open.
+
+        If the caller has made a plain request instead of opening a stream, return all items joined into one reply.
+        """
         outbox = None if message._origin is None else message._origin.outbox
         if outbox is None or not message.is_stream:
             return await joined_items(items, self._max_bytes)

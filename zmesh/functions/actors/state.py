@@ -152,7 +152,8 @@ class Draft:
         """Whether the method has certainly set no value of a new actor."""
         if self.assigned & self._codec.fields or data != self._codec.encode(type(self.instance)()):
             return False
-        # A default that has parts may have been assigned in place, which nothing reports.
+        # A field whose default is a non-empty container or object may have had an item set to its existing value. Such
+        # assignments are not tracked, so assume that there was one.
         fields = msgpack.decode(data, type=Fields)
         return not any(bytes(raw)[0] in _NON_EMPTY_CONTAINERS for raw in fields.values())
 
@@ -168,7 +169,10 @@ class Draft:
 
 
 def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fields], None]) -> Raw:
-    """Call ``visit`` for each instance within a value, with its encoded fields. Returns the encoding with its edits."""
+    """Walk a value and its MessagePack encoding in parallel, and call ``visit`` for each dataclass, struct or model.
+
+    ``visit`` may edit the dict of encoded fields that it receives. Returns the encoding with those edits.
+    """
     if isinstance(value, str | bytes | int | float | set | frozenset | None):
         return encoded
     # A value whose encoding has another structure, such as an array or a date, is left as it is.

@@ -42,8 +42,10 @@ from zmesh.serialization.encoding import is_json
 
 T = TypeVar("T")
 Names = tuple[str, ...]
-RECHECK_S: Final = 0.25  # Calls check this often whether an agent with the function's name is not a function.
-MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
+# ``_label`` checks at this interval whether all agents with the function's name really are functions.
+RECHECK_S: Final = 0.25
+# A timeout error mentions the time spent waiting for a worker only if it is at least this long.
+MIN_QUEUED_S: Final = 0.1
 REQUEST_OPTIONS: Final[Names] = (
     "timeout_s",
     "priority",
@@ -64,7 +66,11 @@ STREAM_OPTIONS: Final[Names] = (
 
 
 def _decisive(first: NetworkError | None, last: NetworkError) -> NetworkError:
-    """The error of a call with two attempts. If the first may have taken effect, the second must not deny that."""
+    """Choose which error to raise after two failed attempts.
+
+    ``PeerLost`` from the first attempt means that the call may have run. That error wins, unless the second attempt has
+    reached the function, because the second error could suggest that nothing ran.
+    """
     return first if isinstance(first, PeerLost) and not isinstance(last, HandlerFailed | InvalidArguments) else last
 
 
@@ -120,12 +126,14 @@ class LocalCalls:
         return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
 
     def outage_limit_s(self, elapsed_s: float) -> float:
+        """Return how much longer a job's call may wait for an outage to end. The default timeout sets no limit."""
         total_s: float = self.options.get("timeout_s", inf)
         idle_s: float = self.options.get("idle_timeout_s", inf)
         if "timeout_s" not in self.options and "idle_timeout_s" not in self.options:
             configured_s = self._functions.node().config.request_timeout_s
             total_s = inf if configured_s == REQUEST_TIMEOUT_S else configured_s
-        if not RESTARTS_TIMEOUT.get():  # the time that a call of ``map`` has queued does not count
+        # For a call of ``map``, time spent in the queue does not count toward the timeout.
+        if not RESTARTS_TIMEOUT.get():
             total_s -= elapsed_s
         return min(total_s, idle_s)
 
@@ -136,6 +144,11 @@ class LocalCalls:
         return options | {"timeout_s": max(options["timeout_s"] - (self._reference.clock() - began), MIN_TIMEOUT_S)}
 
     async def call(self, payload: bytes, agent_id: int | None = None) -> Any:
+        """Call the function, and return its decoded result.
+
+        A failed request gets a second attempt if ``_prepare_retry`` allows. Within a job, ``retry_in_job`` then keeps
+        retrying during an outage.
+        """
         if self._call_refusal:
             raise UsageError(self._call_refusal)
         to = self._to if agent_id is None else agent_id
@@ -165,7 +178,7 @@ class LocalCalls:
             options = retry_options
 
     def _label(self, payload: bytes) -> dict[str, Any]:
-        """The option that labels a call as packed, unless it is certain to reach a function.
+        """Return the request option that declares the payload as MessagePack, or {} if no such label is needed.
 
         A plain handler behind a gateway needs the label to have its text reply converted. A function does not, and
         requests without options are faster.
@@ -203,13 +216,17 @@ class LocalCalls:
         return self._read(answer.payload)
 
     def _blame_outage(self, error: Exception) -> Exception:
-        """Mark the timeout of a call that had only the rest of its time, if a job may safely make the call again."""
+        """Attribute a timeout to the outage that has used up part of the call's time, so that a job retries the call.
+
+        A call that changes an actor is marked only if it is idempotent.
+        """
         if isinstance(error, RequestTimeout) and "timeout_s" in self.options and not RESTARTS_TIMEOUT.get():
             error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
             error.missing_function = self.name
         return error
 
     async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
+        """Yield the decoded items of a generator function. This method retries only before the first item."""
         if self._call_refusal:
             raise UsageError(self._call_refusal)
         to = self._to if agent_id is None else agent_id
@@ -243,7 +260,8 @@ class LocalCalls:
                     try:
                         raise (self._blame_outage(failure) if has_waited else failure) from None
                     finally:
-                        del failure, items  # The traceback keeps this frame, and that of the reader.
+                        # The traceback refers to this frame and the reader's, so these variables would form a cycle.
+                        del failure, items
                 await retry_in_job(self, failure, to, self._reference.clock() - began, self._check_served)
                 has_waited = True
             options = retry_options or self._shortened(self._stream_options, began)
@@ -276,7 +294,7 @@ class LocalCalls:
         elif not (isinstance(error, PeerLost) and options.get("idempotent") and self._has_actor_hosts()):
             return None
         if "timeout_s" not in options and (options is self._stream_options or "idle_timeout_s" in options):
-            return dict(options)  # it has no limit on its total time
+            return dict(options)  # The call has no limit on its total time.
         return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
 
     async def call_in_map(self, payload: bytes) -> Any:
@@ -290,7 +308,7 @@ class LocalCalls:
         return await self.call(payload, agent_id)
 
     def _explained(self, error: NetworkError, to: int | Capability) -> Exception:
-        """The error as the caller gets it: of its own class, or with the name of the function."""
+        """Convert an error for the caller: rebuild an exception from ``raises``, or add the function's name."""
         if isinstance(error, HandlerFailed):
             error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)

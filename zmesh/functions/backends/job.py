@@ -145,6 +145,7 @@ class LocalJob:
         return whole.value
 
     async def _finished(self, store: JobStore, limit: _TimeLimit) -> tuple[JobRecord, KeyValue]:
+        """Wait for the job to end, and return its record and its result's entry. Raises unless the job succeeded."""
         timeout_s = limit.timeout_s
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
             await store.wait_if_just_spawned(self.id)
@@ -223,7 +224,8 @@ class LocalJob:
         if stored is None:
             return None
         _, arguments = caller_of(stored)
-        # A worker runs the validators to write the types, and those may be what has hung or crashed workers.
+        # To convert the arguments by their types, a worker must run the user's validators. Avoid that if this job has
+        # hung or crashed workers, because the validators may be the cause.
         is_suspect = record.error_type in ("WorkerHung", "NodesLost") or record.obstacle == SLOW_KEY
         is_untyped = is_suspect or is_json(arguments)
         typed = None if is_untyped else await store.catalog.arguments_json(self.function, arguments)

@@ -6,7 +6,8 @@ from typing import Final
 _HEADING: Final = r"(?:Keyword |Other )?(?:Args|Arguments|Parameters|Params)"
 _GOOGLE_SECTION: Final = rf"^(?P<indent> *){_HEADING}:\n(?P<entries>(?:(?P=indent) .*\n|\n)*)"
 _NUMPY_SECTION: Final = rf"^{_HEADING}\n-+\n(?P<entries>(?:.*\n(?!-+\n))*)"
-# For each style, a pattern finds the sections with parameters, and another what precedes the text of an entry.
+# Each style has two patterns. The first finds the sections that list parameters. The second matches the start of one
+# entry, such as "width (int):" (Google), "width : int" (NumPy) or ":param width:" (Sphinx).
 _STYLES: Final = (
     (_GOOGLE_SECTION, r"(?P<names>\w+) ?(?:\(.*?\))? ?:"),
     (_NUMPY_SECTION, r"(?P<names>\w+(?:, ?\w+)*)(?: ?:.*)?$"),

@@ -1,4 +1,4 @@
-"""``FunctionProxy``: makes a remote look like its function to ``inspect``, so that frameworks accept it as a tool."""
+"""``FunctionProxy``: gives a ``Remote`` its function's signature, so that LLM agent frameworks accept it as a tool."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""``JobBacklog``: limits the total size of one function's unfinished jobs, without a shared counter."""
+"""``JobBacklog``: limits the total size of one function's unfinished jobs, without a shared counter.
+
+Job sizes are rounded up to *size classes*: a job of class 10 counts as 2**10 bytes (see ``backlog_bytes``). A *grant*
+is a node's own allowance to spawn more jobs of one class, before it must check the free space again.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,17 @@ from zmesh.state.budget import StoreUsage
 from zmesh.state.flow_control import ByteWindow
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
-# Jobs of one size class may fill 1/16 of the free bytes, before the counters are read again.
+# One grant covers 1/16 of the free bytes.
 GRANT_DIVISOR: Final = 16
 # A job above this size renews its grant before its arguments are sent.
 LARGE_JOB_BYTES: Final = 32 * 1024
 
 
 class LargeSpawns:
-    """Lets large jobs take turns. In a burst, most would otherwise be sent with a grant that others have used up."""
+    """Limits the bytes of large spawns that are in flight at once.
+
+    Otherwise, most spawns of a burst would upload their arguments, only to find that others had used up the grant.
+    """
 
     def __init__(self) -> None:
         self._window = ByteWindow()
@@ -42,10 +49,13 @@ class LargeSpawns:
 class JobBacklog:
     """One node's view of the space that a function's unfinished jobs take in the Raft store.
 
-    A shared sum would serialize all spawners. Instead, each spawn puts the key ``count/in/SIZE_CLASS`` and each end
-    puts ``count/out/SIZE_CLASS``, so the versions of these keys are counters that only grow. A spawner reads them,
-    grants itself a part of the free space, and makes each spawn conditional on the counter being below that mark.
-    When the condition fails, the spawner reads the counters again. This class only computes: ``JobStore`` does the I/O.
+    A shared sum would serialize all spawners. Instead, each spawn writes the key ``count/in/SIZE_CLASS``, and each job
+    that ends writes ``count/out/SIZE_CLASS``. The store increments a key's version with each write, so the two versions
+    are counters, and their difference is the number of unfinished jobs.
+
+    A spawner reads the counters, and grants itself a part of the free space. For example, if "in" is 100 and 160 more
+    jobs would fit, its spawns are conditional on "in" being below 110. When that condition fails, the spawner reads the
+    counters again. This class only computes: ``JobStore`` does the I/O.
     """
 
     def __init__(self, function: str, keys: JobKeys, limit_bytes: int, setting: str = "store_limit_bytes") -> None:

@@ -1,7 +1,8 @@
 """Jobs that other jobs have spawned: how they are found again, retried and cancelled with their parent.
 
-The transaction that spawns a child also puts a link to it among the parent's data, and names the parent in the child's
-record. A parent that is done keeps its first links until it is removed, but only to list its children.
+The transaction that spawns a child also writes a *link*, which is a key among the parent's data that names the child.
+The child's record names the parent in turn. When the parent is done, it keeps up to ``MAX_LISTED_CHILDREN`` links until
+it is removed, but only so that ``Job.children`` can list them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zmesh.functions.jobs.status import JobState, JobStatus
 from zmesh.functions.jobs.store import GuardFailed, JobStore, Parent
 
 logger = logging.getLogger("zmesh.jobs")
-# After a fenced spawn, the parent's worker gets this long to learn why its claim has changed.
+# If a spawn is rejected because the parent's claim has changed, wait this long for its worker to learn of the change.
 FENCED_PAUSE_S: Final = 0.1
 # This many children are read, cancelled or retried at a time.
 BATCH: Final = 100

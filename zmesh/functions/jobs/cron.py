@@ -139,6 +139,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         earlier = [span for span in self.spans if span[1] < occurrence_ms]
         later = self.spans[len(earlier) :]
         skipped = cron.count_between(earlier[-1][1], occurrence_ms) if earlier else 0
+        # If no run was skipped, extend the previous time range. Otherwise, start a new range.
         first_ms = earlier.pop()[0] if earlier and not skipped else occurrence_ms
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:

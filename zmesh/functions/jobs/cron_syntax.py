@@ -133,10 +133,14 @@ def _translated(field: Field, term: str) -> str:
 
 
 def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
-    """For each valid part of an expression that does not mean what it seems to: its effect, and what to write."""
+    """Yield a warning for each part of an expression that is valid but misleading.
+
+    For example, "*/45" in the minute field matches the minutes 0 and 45, and does not mean every 45 minutes.
+    """
     for field, word in zip(Field, fields, strict=True):
         stepped = re.fullmatch(r"(?P<range>\*|\d+|\w+-\w+)/(?P<step>\d+)", word)
-        # With both kinds of day, a step is the idiom that requires both to match, and a list would not replace it.
+        # If both the day and the weekday are restricted, cron normally runs when either matches. A step such as "*/2"
+        # is the idiom for requiring both, so suggesting a list instead would change the meaning.
         is_idiom = field in (Field.DAY, Field.DOW) and "*" not in (fields[Field.DAY], fields[Field.DOW])
         if stepped is None or is_idiom:
             continue
@@ -176,7 +180,10 @@ def zone_of(name: object) -> tzinfo:
 
 
 def _zone_advice(text: str, known: dict[str, str]) -> str:
-    """Name a zone only if it is certain. One with a similar name, as Dubai has for Mumbai, can be hours away."""
+    """Return advice for an unknown time zone.
+
+    Similar names are never suggested, because they can be hours apart, as Dubai and Mumbai are.
+    """
     if respelled := known.get(text.replace(" ", "_")):
         return f"write {respelled!r}"
     offset = re.fullmatch(r"(?:utc|gmt)?([+-]\d\d?)(?::?00)?", text.replace(" ", ""))

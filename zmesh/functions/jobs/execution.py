@@ -294,7 +294,8 @@ class Execution(JobInvocation):
 
     async def _wait_for_worker(self, function: str) -> None:
         """Delay the replay until an outage is over, because every replay repeats the code that is not recorded."""
-        # A restart does replay the job, since the new code may no longer call that function.
+        # Clear the field, so that a restarted worker replays the job at once. Its new code may no longer call that
+        # function.
         self.claim.update(missing_function="")
         self.set_obstacle(self, f"the job is waiting to be retried once the function {function!r} has a worker")
         async with self.slot.waiting():
@@ -305,7 +306,10 @@ class Execution(JobInvocation):
             self.set_obstacle(self, "")
 
     async def _requeue_with_key(self, limit: KeyLimit, arguments: dict[str, Any]) -> NoReturn:
-        """Compute the concurrency key that the dispatcher has left to this attempt, which then does not count."""
+        """Compute the job's concurrency key, store it, and requeue the job. This does not count as an attempt.
+
+        The dispatcher leaves this task to a worker if it cannot safely compute the key itself (see ``KeyLimiter``).
+        """
         try:
             key = limit.key_of(arguments)
         except Exception:  # noqa: BLE001  # A user's property can raise anything.

@@ -38,7 +38,7 @@ from zmesh.serialization.sending import write_with_class_names
 R = TypeVar("R")
 MAX_LISTED: Final = 10_000
 MAX_OWNER_CHARS: Final = 200
-MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
+MAX_TAG_CHARS: Final = 4096  # This limit applies to all tags of a job together.
 
 
 class JobBackend(Protocol):
@@ -59,7 +59,10 @@ class JobBackend(Protocol):
 
 
 class JobChanges(Protocol):
-    """The operations of ``Jobs`` that write. A bulk change returns the number of jobs, or a warning in place of 0."""
+    """The operations of ``Jobs`` that write.
+
+    ``retry_all`` and ``cancel_all`` return the number of affected jobs, or a warning if the function is unknown.
+    """
 
     async def spawn(
         self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
@@ -404,7 +407,8 @@ def _compact_answer(data: bytes) -> bytes:
         return msgspec.json.format(str(data, "utf-8"), indent=-1).encode()
     from zmesh.state.protocol.chunks import checked_size  # It imports the Raft store's types.
 
-    try:  # it is invalid, or has a byte order mark
+    # The JSON is invalid, or starts with a byte order mark. This slower reader handles both cases.
+    try:
         return write(reader_of(Any).read(checked_size(data, "the answer"), as_json=True), as_json=True)
     except Mismatch as error:
         raise InvalidArguments(f"the answer is not valid JSON: {error}") from None

@@ -132,7 +132,8 @@ def attempt_time_limit(job: JobStatus, function_limit_s: float | None) -> float 
 def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
     """The options for ``spawn`` through a remote that has these options. Raises ``UsageError``.
 
-    Released versions let one remote with call options both call and spawn, so that combination only gets a warning.
+    Options that apply only to calls cause a warning and not an error, because programs may use one remote for both
+    calls and jobs. They are an error only if the remote also has job options, and so cannot make calls.
     """
     if not given:
         return NO_OPTIONS
@@ -153,7 +154,7 @@ def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
 
 
 def call_refusal(function: str, given: Mapping[str, Any]) -> str:
-    """Why a remote with these options can only spawn; otherwise ""."""
+    """Return an error message if these options are only for jobs, so that a call must fail. Otherwise, return ""."""
     for name in JOB_ONLY_OPTIONS:
         if name in given:
             return f"{name}= applies only to jobs: start {function} with spawn(), or omit the option"

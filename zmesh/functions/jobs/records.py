@@ -1,5 +1,12 @@
 """The keys and values under which the Raft store holds the jobs of one function (docs/spec/15-jobs.md).
 
+All keys of a function start with "~job/FUNCTION/", and ``JobKeys`` lists them. The main keys of one job are:
+
+    status/ID       the job's record, which callers read (the *status key*)
+    live/job/ID     a copy of the record while the job is unfinished (the *open key*)
+    data/UID/...    the job's arguments, history and output
+    result/ID       the job's result
+
 The names and the order of the fields here are a stored format, which nodes of earlier versions read and write too.
 """
 
@@ -61,7 +68,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     size_class: Annotated[int, Meta(ge=MIN_SIZE_CLASS, le=MAX_SIZE_CLASS)] = field(name="weight")
     # The worker that has claimed the job.
     worker: str = ""
-    # The job only waits, so a crash of its node is not its fault.
+    # The job is only waiting and runs no code, so a crash of its node does not count against it.
     is_suspended: bool = field(default=False, name="is_parked")
     # How often its node has died since its last new step.
     crashes: int = field(default=0, name="losses")
@@ -165,9 +172,12 @@ def write_record(record: JobRecord) -> bytes:
 
 
 def write_open_record(record: JobRecord) -> bytes:
-    """Encode a record for its open key, with a tag that is unknown to the workers that cannot run the job.
+    """Encode a record for its open key.
 
-    Workers of format 5 must still see who holds a concurrency key. They decline such a job: see ``FORMAT_6_GUARD``.
+    If older workers cannot run the job, the record gets a tag that they do not recognize, so that they ignore it.
+
+    A job that holds a concurrency key stays visible to workers of format 5, because they must count it toward the key's
+    limit. If they claim it, ``FORMAT_6_GUARD`` makes them decline it.
     """
     value = write_record(record)
     if record.format > FORMAT_5 and not record.concurrency_key:
@@ -210,7 +220,7 @@ def is_same_claim(one: JobRecord, other: JobRecord) -> bool:
 
 
 def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
-    """The record by which ``record.worker`` leaves a job to workers with other code. Each of them tries it once."""
+    """Return the record of a job that its worker cannot run, and leaves to others. Each worker tries the job once."""
     released = without_worker_fields(record) if is_blocked else record
     return replace(
         released,

@@ -56,13 +56,15 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
     except Exception as error:  # noqa: BLE001  # a model's own serializer can raise anything
         return StoredResult(packed, _stored_error(*describe_error(error)))
     with suppress(HandlerFailed):
-        # An earlier version would convert the fields of a subclass too.
+        # If the result is tagged with class names, always store the JSON. An older zmesh that converted the MessagePack
+        # itself would include the extra fields of a subclass.
         if CLASS_MARK not in packed and json == untyped_json(packed):
             return StoredResult(packed, None)
     return StoredResult(packed, _stored_json(json, len(packed)))
 
 
 def _stored_json(json: bytes, packed_bytes: int) -> bytes:
+    """Choose how to store the JSON: as it is if small, else compressed, else in chunks, else as an error."""
     if len(json) <= min(MAX_INLINE_BYTES, MAX_UNCOMPRESSED_BYTES - packed_bytes):
         return PLAIN + json
     # Earlier versions can read compressed JSON, unless the result itself has chunks.

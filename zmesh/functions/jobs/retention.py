@@ -136,6 +136,8 @@ class JobRetention:
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
+        # For each parent, this says whether it may still run, or is None if the policy forbids checking. In that last
+        # case, the child is kept until it reaches the age limit.
         exists: dict[str, bool | None] = {"": False}
         for batch in slices(parent_keys, MAX_TXN_OPERATIONS):
             # Usually all parents have finished, so check the whole batch at once before checking each parent.
@@ -230,6 +232,8 @@ def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int)
         is_done = not job.has_data if job.is_done is None else job.is_done
         (done if is_done else others).append((entry, job))
     expired = []
+    # In each category, keep the newest jobs that fit into its share of the limit. The very newest is kept whatever its
+    # size.
     for jobs, rest in (done, others), (others, done):
         rest_bytes = sum(job.size for _, job in rest[:MAX_RETAINED_JOBS])
         free_bytes = max(limit_bytes // 2, limit_bytes - rest_bytes)

@@ -26,7 +26,7 @@ logger = logging.getLogger("zmesh.jobs")
 STORE_TIMEOUT_S: Final = TIMEOUT_S
 # This limit suits etcd, which accepts somewhat fewer operations than the mesh's own store.
 MAX_TXN_OPERATIONS: Final = 112
-# Retries are rare, because each write that does not fit disturbs all users of the store.
+# This backoff is long, because each write that hits a full disk disturbs all users of the store.
 FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)
 # A write may fail for this long without an incident, as it does during an election.
 STALLED_S: Final = 5.0
@@ -111,7 +111,7 @@ def slices(items: Sequence[T], size: int) -> list[Sequence[T]]:
 
 
 async def for_each(action: Callable[[T], Awaitable[R]], items: Sequence[T], concurrency: int) -> list[R]:
-    """Run the action for some items at a time. After an error, the running actions finish, and no other begins."""
+    """Run ``action`` on the items, in batches of ``concurrency``. After an error, finish the batch and raise."""
     results = []
     for batch in slices(items, concurrency):
         for outcome in await asyncio.gather(*map(action, batch), return_exceptions=True):
@@ -128,7 +128,10 @@ async def delete_all(store: StrongStore, keys: Sequence[str]) -> None:
 
 
 async def load_all(store: StrongStore, items: Sequence[KeyValue]) -> list[KeyValue]:
-    """The items with their whole values. One that has been deleted meanwhile keeps its undecodable reference."""
+    """Return the items with their full values. A large value is stored in chunks, and its key has only a reference.
+
+    An item that has been deleted meanwhile is returned unchanged, with its reference.
+    """
     loaded = list(items)
     for index, item in enumerate(items):
         if reference_in(item.value) is not None:

@@ -108,7 +108,8 @@ class JobService:
         """Store a job whose arguments have been checked. Returns its id, and whether it is new."""
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
-        # Within a job of this node, the new job is its child. A job of another node may belong to another mesh.
+        # If the caller is a job of this node, the new job becomes its child. A job of another node in this process does
+        # not become a parent, because it may belong to another mesh.
         scope = current_scope()
         if scope is not None and job_id is not None and self._supervisor is not None:
             parent = scope.execution
@@ -117,7 +118,11 @@ class JobService:
         return await store.spawn(job_id, arguments, owner, tags, options=options)
 
     async def check_with_worker(self, function: str, arguments: bytes) -> None:
-        """Have a worker validate the arguments. If there is none now, the function must have had one before."""
+        """Have a worker validate a job's arguments.
+
+        If no worker answers, only check that they are a map. Raises ``UnknownFunction`` if the function has never had a
+        worker or a job.
+        """
         checked_size(arguments, f"the arguments of {function}", is_json=is_json(arguments))
         await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
@@ -147,7 +152,7 @@ class JobService:
         return found[0]
 
     async def _generated_by(self, job_id: str) -> builtins.list[str]:
-        """The function that has generated this id, if it still has the job."""
+        """Look up a generated job id by its suffix. Returns a list with the job's function, or an empty list."""
         for function in filter(self._is_visible, self._functions_by_suffix.get(job_id[-ID_SUFFIX_CHARS:], ())):
             status = await self._store(function).value(JobKeys(function).status + job_id)
             record = None if status is None else read_record(status)

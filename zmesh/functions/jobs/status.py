@@ -273,7 +273,7 @@ class JobSchedule(JsonStruct, frozen=True, kw_only=True):
 
 
 def id_suffix(function: str) -> str:
-    """The last digits of the ids that are generated for a function's jobs. They spare ``Jobs.find`` a search."""
+    """Return the suffix of a function's generated job ids, from which ``Jobs.find`` can tell the function."""
     return f"{zlib.crc32(function.encode()):08x}"[-ID_SUFFIX_CHARS:]
 
 

@@ -113,7 +113,8 @@ TRACEBACK_TIMEOUT_S: Final = 2.0
 DEPARTURE_TIMEOUT_S: Final = 1.0
 # Before reading a job that was just spawned, wait this long for it to finish. Short jobs then need only one read.
 SHORT_JOB_S: Final = 0.05
-SHORT_WAIT_S: Final = 0.5  # A shorter wait for a worker is not worth two writes that explain it.
+# ``explain_wait`` ignores a shorter wait, because showing and clearing its reason costs two writes.
+SHORT_WAIT_S: Final = 0.5
 # A caller can send input to a job before the job asks for it. These constants limit the number of such early answers
 # per job, and the size of each. The queue's size limit does not cover early answers.
 MAX_EARLY_ANSWERS: Final = 100
@@ -576,7 +577,10 @@ class JobStore(ABC):
         return (put_attempt(self.keys.data(record), attempt),)
 
     def explain_wait(self, job_id: str, reason: str, until: asyncio.Future[Any]) -> None:
-        """Show why a job that no worker runs is waiting, unless the wait is short or has a reason already."""
+        """Show ``reason`` in the status of an unclaimed job, until the future ``until`` is done.
+
+        Nothing is written if the wait is short, or if the status already shows another reason.
+        """
 
         async def explain() -> None:
             await asyncio.wait([until], timeout=SHORT_WAIT_S)
@@ -641,6 +645,7 @@ class JobStore(ABC):
         with self._waiting_for(self.keys.status + job_id) as waiter:
             revision = 0
             latest = None
+            # The first read can be skipped if the watch will deliver every change after the caller's snapshot.
             if seen is not None and self._is_watching and self._watch_revision <= seen.revision and self._workers:
                 waiter.must_read = False
                 revision = seen.status.mod_revision

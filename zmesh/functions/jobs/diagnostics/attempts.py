@@ -1,8 +1,12 @@
 """The stored attempts of a job, and their logs.
 
-The latest attempt is described by the job's record, so a job that succeeds at once needs no key for it. An attempt that
-fails, moves or is blocked stores itself in the transaction that ends its claim. One that was lost or cancelled cannot,
-so the next claim stores it. ``JobRecord.began_ms`` is set for as long as neither has happened.
+An *attempt* is one run of a job, and begins when a worker claims the job. The job's record describes the latest
+attempt, so a job that succeeds at once needs no extra key. Other attempts get keys of their own:
+
+- If an attempt fails, moves or is blocked, its worker stores it in the transaction that releases the job.
+- If an attempt is lost or cancelled, its worker cannot do that, so the next worker to claim the job stores it.
+
+``JobRecord.began_ms`` is nonzero for as long as the latest attempt has not been stored.
 
 Logs have keys of their own, because a running attempt writes its log, and the next claim must not overwrite that.
 """
@@ -19,7 +23,7 @@ from zmesh.functions.jobs.records import FORMAT_5, JobRecord, decode_or_none
 from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
-# An attempt's key is below the job's data: this prefix, followed by a position. Its log's key adds the suffix.
+# Below the job's data prefix, an attempt has a key such as "attempt 3", and its log has the key "attempt 3 log".
 JOB_ATTEMPT: Final = "attempt "
 LOG_SUFFIX: Final = " log"
 # This many of the latest attempts are kept. So is the first, whose error often explains the others.
@@ -29,7 +33,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def attempt_key(data_prefix: str, number: int) -> str:
-    """Return the key of an attempt. Those after the first share a ring of keys, so none has to be deleted."""
+    """Return the key of an attempt. The first has position 0. Later ones reuse the other positions in rotation."""
     position = 0 if number == 1 else 1 + (number - 2) % LATEST_ATTEMPTS
     return f"{data_prefix}{JOB_ATTEMPT}{position}"
 
@@ -67,7 +71,7 @@ def latest_attempt(record: JobRecord) -> JobAttempt:
 
 
 def list_attempts(entries: Iterable[KeyValue], latest: JobAttempt) -> list[JobAttempt]:
-    """The attempts in these keys with their logs, and ``latest`` unless it is among them."""
+    """Decode the stored attempts and attach their logs. ``latest`` is included if it has not been stored yet."""
     attempts = {latest.number: latest}
     logs = {}
     for entry in entries:

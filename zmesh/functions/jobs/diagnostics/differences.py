@@ -1,7 +1,8 @@
 """Finds the arguments and fields in which a call differs from a recorded one.
 
-The history has only a checksum for each. The result goes into a status, which more people may read than a job's data.
-So a path has only the names of parameters and fields, and never a value or the key of a dict.
+When a replayed job calls a step with other arguments than before, the job's status names the *paths* that differ, such
+as ``order.total``. For this, the history stores one checksum per path. More people may read a job's status than its
+data, so a path contains only the names of parameters and fields, and never a value or the key of a dict.
 """
 
 from __future__ import annotations
@@ -39,13 +40,17 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
 
 
 def _without_instances(value: Any, columns: dict[str, list[Any]]) -> Any:
-    """Replace each instance by the name of its class, and add its fields to ``columns``."""
+    """Return ``value`` with each dataclass, struct or model replaced by its class name.
+
+    The fields go into ``columns``. For example, ``[Point(x=1), Point(x=2)]`` becomes ``["Point", "Point"]``, and
+    ``columns`` becomes ``{"x": [1, 2]}``.
+    """
     if isinstance(value, list | tuple):
         return [item if type(item) in ATOMS else _without_instances(item, columns) for item in value]
     if isinstance(value, Mapping):
         return {key: _without_instances(item, columns) for key, item in value.items()}
     fields = fields_of(value)
-    # The names of a model's extra fields are data.
+    # The names of a pydantic model's extra fields are user data, so they must not appear in a path.
     if fields is None or getattr(value, "__pydantic_extra__", None):
         return value
     for name, part in fields.items():

@@ -1,7 +1,9 @@
 """Labels: stack frames that are named after the job whose code they call.
 
-While a C function holds the GIL, nothing can ask a worker which job it runs. ``faulthandler`` can still print the names
-of all frames. So a job's tasks and threads run below a copy of a trivial function, whose name describes the job.
+While a C function holds the GIL, a hung worker cannot report which job it is running. But ``faulthandler`` can still
+print the function names of all stack frames. So a job's tasks and threads are called through a trivial wrapper function
+whose name is the label: "job UID RETRIES FIRST_BACKOFF LONGEST_BACKOFF DEADLINE FUNCTION". The worker's supervisor
+finds the job by reading that name in the stack dump.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ def set_label(uid: str, policy: RetryPolicy, deadline: float, function: str) -> 
 
 
 def read_label(name: str) -> Label | None:
-    """Returns None unless a frame with this name is a label."""
+    """Parse the name of a stack frame. Returns None if the name is not a label."""
     match name.split(maxsplit=6):
         case ["job", uid, retries, first_s, longest_s, deadline, function]:
             policy = RetryPolicy(int(retries), Backoff(float(first_s), float(longest_s)))

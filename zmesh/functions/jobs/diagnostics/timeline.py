@@ -1,7 +1,8 @@
 """The latest steps of a job with previews of their results, so that listing them does not read the whole history.
 
-The store cannot read a key without its value. A job with little data needs nothing here: its steps are simply read.
-Once it has more, each step also writes its name and times into a ring of keys, in the step's own transaction.
+The store cannot read a key without its value, so listing steps would also fetch their results. That is fine for a job
+with little data. Once a job exceeds ``MAX_UNINDEXED_BYTES``, the transaction that stores a step also writes a short
+summary of it. The summaries go into a *ring* of keys, "recent 0" to "recent 99", which are reused in rotation.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from zmesh.state.protocol.kv_store import KIB, KeyValue, Put
 TIMELINE_STEPS: Final = 100
 # A job needs no ring while all its steps together are this small, because reading them is just as fast.
 MAX_UNINDEXED_BYTES: Final = 64 * KIB
-# The previews of all listed steps share a transaction with the job's result.
+# A preview must be short, because the previews of all listed steps share one transaction with the job's result.
 PREVIEW_BYTES: Final = 300
 # The ``repr`` of a larger result would block the event loop.
 MAX_PREVIEWED_BYTES: Final = 64 * KIB
@@ -32,9 +33,10 @@ _decode: Final = msgspec.msgpack.Decoder(list[_NumberedStep]).decode
 
 
 class Timeline:
-    """Writes the ring of one attempt. Its first write has all the latest steps, and each further one the new ones.
+    """Writes the ring for one attempt. The first write has all the latest steps, and later writes only new steps.
 
-    A write's position is the number of steps so far, so it is only overwritten when its steps are no longer listed.
+    Each write goes to the position ``number of steps % TIMELINE_STEPS``. So by the time a key is overwritten, its steps
+    are too old to be listed.
     """
 
     def __init__(self, data_prefix: str) -> None:
@@ -51,7 +53,7 @@ class Timeline:
             self._bytes += size
 
     def next_write(self) -> Put | None:
-        """What belongs in the job's next transaction. Call ``mark_written`` when that has succeeded."""
+        """Return the write to add to the job's next transaction, if any. Call ``mark_written`` after the commit."""
         if self._bytes <= MAX_UNINDEXED_BYTES or not self._unwritten:
             return None
         return Put(f"{self._prefix}{len(self._keys) % TIMELINE_STEPS}", _encode(list(self._unwritten)))

@@ -1,9 +1,13 @@
-"""Which functions a stored traceback shows, and what is left of it for a reader who may not call all of them.
+"""Hides the parts of a job's traceback that show functions which the reader is not allowed to call.
 
-A job's traceback can include the code of other functions in two ways. The error of a child job has the child's
-traceback as a note, whose heading names the function. A function that runs in the job's own process, for example as a
-step, just adds frames, so the worker writes a heading for it. The gateway cuts the text at the first heading of a
-hidden function. Both sides work on text, which also covers tracebacks that a job formats and logs itself.
+A job's traceback can include the code of other functions in two ways, and a *heading* line announces each:
+
+- The error of a child job carries the child's traceback, under "Job 'ID' of NAME failed on NODE, in attempt 1:".
+- A function that runs in the job's own process, for example as a step, just adds frames. The worker therefore inserts
+  the heading "This traceback includes the function 'NAME':".
+
+The gateway cuts the text at the first heading of a forbidden function. Both the worker and the gateway operate on plain
+text, which also covers tracebacks that a job formats and logs itself.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -59,7 +63,7 @@ def register_source(function: Any, name: str | None) -> None:
 
 
 def with_headings(text: str, own_function: str) -> str:
-    """Name the other functions whose frames the text has, unless an earlier heading does.
+    """Insert a heading for each other mesh function that has frames in ``text``, and no earlier heading.
 
     The headings go before the whole traceback, because a cause that is printed first may come from the same function.
     """
@@ -92,7 +96,10 @@ def without_hidden(text: str, may_call: Callable[[str], bool], hidden: Container
 
 
 def _functions_at(file: str, line: int, python_name: str) -> list[frozenset[str]]:
-    """The aliases of each function that a frame belongs to. A frame from before a deploy may only match by its name."""
+    """Return the mesh names of each function whose source contains this frame.
+
+    A deploy may have shifted the lines since the frame was recorded, so fall back to matching the Python name.
+    """
     definitions = list(_functions.get(file, {}).items())
     enclosing = [aliases for definition, aliases in definitions if line in definition.lines]
     return enclosing or [aliases for definition, aliases in definitions if definition.python_name == python_name]

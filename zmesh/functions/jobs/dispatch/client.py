@@ -1,4 +1,9 @@
-"""``DispatchClient``: a worker's side of its session with the dispatcher."""
+"""``DispatchClient``: a worker's side of its session with the dispatcher.
+
+One of a function's workers acts as the *dispatcher*, which watches the job queue. Each worker sends it a ``Demand``
+that says how many jobs the worker can take. The dispatcher replies with a ``Supply`` that *offers* jobs, which the
+worker then claims in the store. A worker's *credit* is the number of offers that it has asked for but not yet received.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +20,10 @@ from zmesh.messaging.rpc.slots import RESERVATION_S
 class DispatchClient:
     """Asks for as many jobs as the worker has free slots, and detects lost messages.
 
-    A demand reserves no slot, so calls can use the slots of an idle worker, which then returns the offers that it
-    cannot take. A demand carries the worker's whole state, so the next demand makes up for a lost one. The dispatcher's
-    messages are numbered, and a gap starts a new session.
+    Jobs share the function's concurrency slots with plain calls. A demand reserves no slot, so calls may have taken the
+    slots by the time offers arrive, and the worker then returns those offers. A demand carries the worker's whole
+    state, so the next demand makes up for a lost one. The dispatcher's messages are numbered, and a gap starts a new
+    session.
     """
 
     def __init__(
@@ -27,7 +33,8 @@ class DispatchClient:
         # job to the revision of its offer or claim.
         self.deferred: dict[str, None] = {}
         self.dropped: dict[str, int] = {}
-        self.latest = Supply()  # the dispatcher's latest message in this session
+        # This is the dispatcher's latest message in the current session.
+        self.latest = Supply()
         # The queue has changed at this revision. A dispatcher that never reaches it is cut off from the store.
         self.known_revision = 0
         # ``asked`` is set while the worker waits for a reply, and ``replied`` once the reply has arrived.
@@ -43,7 +50,8 @@ class DispatchClient:
         self._dispatcher = ""
         self._session = 0
         self._demands = 0
-        self._offer_count = 0  # the offers received in this session
+        # This counts the offers received in the current session.
+        self._offer_count = 0
         self._limit = 0
         self._returned: dict[str, str] = {}
         self._reserved_slots = 0
@@ -89,6 +97,8 @@ class DispatchClient:
         if supply.number != self.latest.number + 1:
             self._start_session()
             return False
+        # If the dispatcher's revision stays behind a change that this worker has seen, the dispatcher has lost contact
+        # with the store. Its message then does not count as a reply, so that the election replaces it.
         is_stuck = 0 < supply.revision == self.latest.revision < self.known_revision
         if not is_stuck:
             self.asked.clear()
@@ -112,7 +122,7 @@ class DispatchClient:
         self.ask_soon()
 
     def refill(self) -> None:
-        """Ask for more jobs, unless the dispatcher still knows of more than half of the free slots."""
+        """Ask for more jobs, unless the remaining credit still covers more than half of the free slots."""
         if self._lacks_credit():
             self._needs_credit.set()
 
@@ -121,7 +131,11 @@ class DispatchClient:
         return 2 * credit <= self._slots.free and bool(self._dispatcher) and self._may_claim()
 
     async def run(self) -> NoReturn:
-        """Wait in line for a slot, and keep it until the dispatcher replies, so that calls cannot starve jobs."""
+        """Send a demand whenever ``refill`` finds the credit low.
+
+        Before each demand, this waits in line for one slot, and reserves it until the dispatcher replies. Otherwise, a
+        steady stream of calls could starve the jobs.
+        """
         while True:
             await self._needs_credit.wait()
             self._needs_credit.clear()

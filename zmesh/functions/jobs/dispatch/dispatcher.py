@@ -177,6 +177,7 @@ class JobDispatcher:
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def receive(self, worker: str, demand: Demand) -> None:
+        """Apply a worker's demand, and reply. A new session number replaces the old session, and 0 only ends it."""
         if worker in self._sessions and self._sessions[worker].demand.session != demand.session:
             self._end_session(self._sessions[worker])
         if not demand.session:
@@ -278,6 +279,7 @@ class JobDispatcher:
                     self._offer_or_skip(job_id)
 
     def _offer_or_skip(self, job_id: str) -> None:
+        """Offer a job to the first available worker that can run it, or set the job aside until there is one."""
         if job_id in self._offers:
             return
         for session in self._available:
@@ -313,6 +315,7 @@ class JobDispatcher:
             self._queue.requeue(job_id, at_front=True)
 
     async def _expiry_loop(self) -> NoReturn:
+        """Withdraw the offers that are not claimed in time, so that other workers get those jobs."""
         while True:
             while not self._offers:
                 self._has_offers.clear()
@@ -320,7 +323,8 @@ class JobDispatcher:
             await asyncio.sleep(next(iter(self._offers.values())).expires_at - self._loop.time() + 0.001)
             now = self._loop.time()
             if any(each.expires_at <= now for each in self._offers.values()):
-                # The claims may be waiting for a slow store, where second claims would only add to the load.
+                # Make a round trip to the store first. If the store is slow, the claims may still be on their way, and
+                # offering the jobs again would only add load.
                 await retry_until_available(self._store.strong.read, (Get(self._keys.interval),), STORE_TIMEOUT_S)
             expired = [job_id for job_id, each in self._offers.items() if each.expires_at <= now]
             for job_id in reversed(expired):

@@ -1,4 +1,9 @@
-"""``DispatcherElection``: chooses the dispatcher that a worker uses, and replaces one that does not respond."""
+"""``DispatcherElection``: chooses the dispatcher that a worker uses, and replaces one that does not respond.
+
+The *dispatcher* is the worker that watches a function's job queue, and offers the jobs to the other workers. To
+*campaign* is to try to become the dispatcher, with a conditional write to the store. To *probe* is to send the
+dispatcher a request, only to see whether it replies.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +48,13 @@ STANDBY_S: Final = 120.0
 class DispatcherElection:
     """One worker's part in the election among the workers that have the same schedule and limits.
 
-    One key names the dispatcher, under the lease of its registration. The dispatcher shares its event loop with user
-    code, so a live process is not enough: a worker that gets no reply writes its own name into the key.
+    One key in the store names the dispatcher, and is attached to that worker's lease. The dispatcher shares its event
+    loop with user code, so it can stall while its process is alive. A worker that gets no reply therefore writes its
+    own name into the key.
 
-    A worker that still has a copy of the queue never takes the key back, but dispatches for itself. So if every job
-    blocks its worker, or workers cannot reach each other, each loads the queue once, and the role stops moving.
+    A replaced dispatcher keeps its copy of the queue for a while. If its successor stalls too, it does not take the key
+    back, but dispatches only to itself. So even if every job blocks its worker, or the workers cannot reach each other,
+    each worker loads the queue only once, and the role stops moving.
     """
 
     def __init__(
@@ -60,7 +67,8 @@ class DispatcherElection:
     ) -> None:
         """``workers`` maps each worker's name to its registration in the store."""
         self.key = context.store.keys.dispatcher + context.settings.fingerprint
-        self.dispatcher: JobDispatcher | None = None  # the dispatcher that this worker runs, if any
+        # This is the dispatcher that this worker runs, if any.
+        self.dispatcher: JobDispatcher | None = None
         self._name = name
         self._strong = context.store.strong
         self._queue_prefix = context.store.keys.live
@@ -114,6 +122,7 @@ class DispatcherElection:
                     await race(self._changed.wait(), asyncio.sleep(ALONE_S))
 
     async def _follow(self) -> None:
+        """Use the elected dispatcher until it stalls, then campaign. If there is none, campaign in order of rank."""
         if self._elected:
             await self._use_elected()
         else:
@@ -146,9 +155,11 @@ class DispatcherElection:
         await race(self._probe_loop(), self._wait_for_silence())
 
     async def _wait_for_silence(self) -> None:
+        """Return once the dispatcher has missed ``REPLY_TRIES`` tries in a row, or about half of the recent tries."""
         client = self._client
         clock = asyncio.get_running_loop().time
         try_s = self._reply_s / REPLY_TRIES
+        # These are the times of the latest missed tries, the oldest first.
         missed_at = deque([-inf] * SLOW_TRIES, SLOW_TRIES)
         while missed_at[-REPLY_TRIES] <= client.replied_at and clock() - missed_at[0] > 2 * SLOW_TRIES * try_s:
             await client.asked.wait()
@@ -157,7 +168,8 @@ class DispatcherElection:
                 async with asyncio.timeout(try_s):
                     await client.replied.wait()
             except TimeoutError:
-                await self._store_revision()  # This worker may be the one that is slow or cut off.
+                # Wait for the store to answer before blaming the dispatcher, since this worker may be slow or isolated.
+                await self._store_revision()
                 if client.replied_at == replied_at:
                     missed_at.append(clock())
                     client.ask()

@@ -17,7 +17,10 @@ from zmesh.state.protocol.kv_store import KeyValue
 
 
 class JobQueue:
-    """Moves each free job through its delay, its concurrency key, the ready queue and the rate limit.
+    """Tracks which jobs can start.
+
+    A *free* job first waits for its start time, and then until its concurrency key is below its limit. It then enters
+    the ready queue, from which it is offered to a worker as soon as the rate limit allows.
 
     A job is free if it is unclaimed, or if its worker is no longer registered or has dropped the job. The dispatcher
     feeds this class with the changes from its watch of the store.
@@ -150,7 +153,10 @@ class JobQueue:
         return job_id not in self.declined or worker not in self.declined[job_id].declined_by
 
     def reserve(self, job_id: str) -> Offer:
-        """Reserve the limits for a ready job. This needs ``has_permit``, and ``release`` must follow."""
+        """Build the offer for a ready job, and reserve a permit of the rate limit for it.
+
+        Call this only if ``has_permit`` is true, and call ``release`` when the offer ends.
+        """
         entry = self.jobs[job_id]
         permit = None if self._rate_limiter is None else self._rate_limiter.reserve()
         key = ""

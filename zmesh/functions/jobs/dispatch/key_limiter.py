@@ -79,9 +79,10 @@ class KeyLimiter:
     each attempt also writes a marker to the store, called a *hold*. The hold is deleted when the attempt's last thread
     ends, or when the worker's lease expires.
 
-    Computing a key runs user code, which may crash or hang the process. So while a dispatcher computes the keys of jobs
-    that are older than itself, it lists them in the store. Its successor leaves the listed jobs to the workers, which
-    compute their keys in an attempt. A crash or a hang then counts against the job.
+    Computing a key runs user code, which may crash or hang the process. A job that existed before this dispatcher
+    started may be what killed the previous dispatcher. So while the dispatcher computes the keys of such jobs, it lists
+    them in the store. If it dies too, its successor does not compute the keys of the listed jobs. A worker computes
+    each of those keys within an attempt instead, where a crash or a hang counts against the job.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
@@ -121,7 +122,7 @@ class KeyLimiter:
         return bool(self._unread or self._computing)
 
     def delays_jobs(self, job_ids: Sequence[str]) -> bool:
-        """Whether any job waits for a hold of one of these jobs."""
+        """Whether any job is waiting for a running attempt of one of ``job_ids`` to end."""
         holds = (hold.removeprefix(self._store.keys.hold) for job_id in job_ids for hold in self._holds.get(job_id, ()))
         groups = (self._groups[hold.partition(" ")[0]] for hold in holds)
         is_key_awaited = any(len(group.waiting) > len(group.admitted) for group in groups)
@@ -191,6 +192,7 @@ class KeyLimiter:
     # -- the groups ----------------------------------------------------------------------------------------------------
 
     def _place(self, job: _FreeJob) -> None:
+        """Put an unclaimed job into the stage that it must wait in next, or into the ready queue."""
         uid, key = self._keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
             self._behind_hold[job.job_id] = job

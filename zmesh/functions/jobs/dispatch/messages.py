@@ -1,4 +1,8 @@
-"""The messages between workers and their dispatcher (docs/spec/15-jobs.md). Their fields are a wire format."""
+"""The messages between workers and their dispatcher (docs/spec/15-jobs.md). Their fields are a wire format.
+
+The dispatcher is the worker that watches a function's job queue. A worker sends it a ``Demand`` for jobs, and receives
+a ``Supply`` with an ``Offer`` for each job. The worker must then *claim* the job with a transaction in the Raft store.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,14 @@ class Offer(Struct, array_like=True, frozen=True, gc=False):
     """A free job, and the limits that a claim of the job must acquire."""
 
     job_id: str
-    # These are the value and the revision of the job's open key.
+    # These are the value and the revision of the job's entry in the queue (``JobKeys.open``).
     record: bytes
     revision: int
     # The number and the revision of a permit of the rate limit.
     permit: tuple[int, int] | None = None
     concurrency_key: str = ""
-    # The claim succeeds only if the gate's version is below this value. 0 means that the job already holds its key.
+    # The claim succeeds only if the gate, a counter of claims (see ``KeyLimiter``), is below this value. 0 means that
+    # the job already holds its concurrency key.
     gate_below: int = 0
 
 
@@ -53,7 +58,7 @@ class ClaimState(Struct, array_like=True, frozen=True, gc=False):
 class Demand(Struct, array_like=True, frozen=True, gc=False, tag=0):
     """A worker's request for jobs. The dispatcher replies at once, even if it has no jobs."""
 
-    # The session 0 ends the current one.
+    # A new number starts a new session. The number 0 ends the current session.
     session: int
     number: int = 0
     # The worker accepts this many offers in total, counted from the start of the session.

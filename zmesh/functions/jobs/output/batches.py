@@ -1,7 +1,9 @@
 """The stored form of a job's output (docs/spec/15-jobs.md), and its limits.
 
-Each batch is one key below the job's data, and never changes. Its name has the position of its last item, so a range
-that starts after the name of any position returns exactly the batches with later items.
+The *output* is the sequence of values that a job passes to ``Context.emit``. Its items have positions that count from
+1, and are stored in batches. Each batch is one key below the job's data, and never changes. The key is named after the
+batch's last position, as in "output 000000000042". So a reader that has seen position N gets exactly the batches with
+later items by reading the keys after ``batch_name(N)``.
 """
 
 from __future__ import annotations
@@ -15,16 +17,20 @@ from zmesh.errors import MessageTooLarge
 from zmesh.serialization.encoding import Mismatch, write
 
 JOB_OUTPUT: Final = "output "
-# A batch with one such value fits into one value of the store.
+# This limit on one emitted value ensures that its batch fits into one value of the store.
 MAX_EMITTED_BYTES: Final = 256 * 1024
-# A job that resumes reads all of its output.
+# The total is limited because a job that resumes reads all of its output.
 MAX_OUTPUT_BYTES: Final = 32 * 1024 * 1024
 # Batches are often tiny, so the limits also count the memory that a replica needs for a key.
 BATCH_OVERHEAD_BYTES: Final = 512
 
 
 class OutputItem(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A value with the scope, step and task that have emitted it; or the positions that are superseded."""
+    """One item of the output: an emitted value, or a notice that earlier items are withdrawn.
+
+    ``scope``, ``step`` and ``task`` identify the code that has emitted the value. A notice lists the withdrawn
+    positions in ``supersedes``, for example when a failed step starts over.
+    """
 
     scope: str
     step: str

@@ -1,4 +1,8 @@
-"""``OutputWriter``: appends what one attempt emits to the job's output."""
+"""``OutputWriter``: appends what one attempt emits to the job's output.
+
+Stored output is never changed. To withdraw earlier items, the writer *supersedes* them: it appends an item that lists
+their positions, and readers then discard them. A *scope* is the job's body, whose id is "", or one of its steps.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from zmesh.messaging.protocol.frames import encodable
 FLUSH_INTERVAL_S: Final = 0.1
 # A batch ends with the item that reaches this size.
 BATCH_BYTES: Final = 64 * 1024
-# More positions are split among several items, so that each fits into a batch.
+# One item supersedes at most this many positions, so that it fits into a batch.
 MAX_SUPERSEDED: Final = 10_000
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -64,10 +68,11 @@ class ScopeRun:
         self._by_digest[emitted.digest].append(position)
 
     def match(self, emitted: _Emitted) -> bool:
-        """Whether a value repeats an expected one, which is then no longer expected.
+        """Return whether an earlier run has already emitted this value. If so, remove it from ``expected``.
 
-        Normally, it must equal the next value of its task. But during a replay, the history proves that the code has
-        been here before. So the value may also be out of order, as after a deploy, or differ as a timestamp does.
+        Normally, the value must equal the next one that the same task emitted earlier. But during a replay, the history
+        proves that the code has passed this point before. So the value also counts as a repeat if it is out of order,
+        as after a deploy, or if it differs, as a timestamp would.
         """
         positions = self._by_task[emitted.task]
         if not self._skip_to_expected(positions):
@@ -162,7 +167,7 @@ class OutputWriter:
                 self.queue_batches()
 
     def emit(self, json: bytes) -> None:
-        """Raises ``MessageTooLarge``."""
+        """Append a value, unless it repeats the output of an earlier run. Raises ``MessageTooLarge``."""
         task = JOB_TASK.get()
         path = b"" if task is None else task.path
         with self._lock:
@@ -182,7 +187,11 @@ class OutputWriter:
             self._append(OutputItem(run.scope, run.step, path, json))
 
     def _current_run(self) -> ScopeRun | None:
-        """A thread that has not inherited the job's context belongs to the innermost step, if there is only one."""
+        """Return the run that the calling code belongs to.
+
+        A thread that has not inherited the job's context is attributed to the innermost running step. If several steps
+        run side by side, that is ambiguous, and this raises ``UsageError``.
+        """
         run = OUTPUT_SOURCE.get()
         if isinstance(run, ScopeRun) and run.writer is self:
             return run
@@ -202,7 +211,7 @@ class OutputWriter:
             self.queue_batches()
 
     def supersede_running_steps(self) -> None:
-        """The attempt ends, so these steps get no result."""
+        """Withdraw the output of all running steps, because the attempt is ending before they have a result."""
         for run in self._runs:
             if run.scope:
                 run.has_failed = True
@@ -257,7 +266,10 @@ class OutputWriter:
             self._lifecycle.spawn(self._flush_periodically, "job output")
 
     async def _flush_periodically(self) -> None:
-        """All jobs of a node write at the same instants, so that their transactions share a message and an fsync."""
+        """Write the pending output at intervals, until there is none.
+
+        All jobs of a node write at the same instants, so that their transactions share a message and an fsync.
+        """
         while True:
             await asyncio.sleep(FLUSH_INTERVAL_S - self._lifecycle.loop.time() % FLUSH_INTERVAL_S)
             with self._lock:

@@ -264,6 +264,7 @@ class Driver:
     async def _advance(self) -> bool:
         """Do one unit of work, such as replaying an event or delivering outcomes. Returns False if there is none."""
         events = self._history.events
+        # The replay comes first: deliver whichever is earlier, an unordered outcome or the next ordered event.
         if self._unordered and not (events and events[0].position < self._unordered[0][0]):
             await self._deliver_unordered()
         elif events:
@@ -281,6 +282,8 @@ class Driver:
             if self.finished:
                 await self._record_turn()
             elif (self._held or self._matched) and not (self.running or self._clock.is_closed):
+                # Operations are waiting, but nothing is running that could release them. Unless the job's code makes
+                # progress soon, it has diverged from its history.
                 if not await self._wait_for_code(self._clock.seconds_until(0)):
                     await self._depart()
             else:

@@ -1,4 +1,8 @@
-"""Defines the entries of a job's history, and computes their replay order (docs/spec/15-jobs.md)."""
+"""Defines the entries of a job's history, and computes their replay order (docs/spec/15-jobs.md).
+
+A job's *history* records the outcome of each of its operations, such as steps and sleeps. A later attempt *replays* the
+job: it runs the function from the top, and gets the recorded outcomes instead of repeating the operations.
+"""
 
 from __future__ import annotations
 
@@ -242,7 +246,11 @@ class ScopeHistory:
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
 
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
-        """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``."""
+        """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``.
+
+        ``rewound_to`` and ``unblocked_at`` are the positions from which a later retry or ``Job.unblock`` lets the job
+        take another path, or ``NEVER``. The order of entries is enforced only before the earlier of the two.
+        """
         cut = min(rewound_to, unblocked_at)
         if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
             return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
@@ -251,6 +259,7 @@ class ScopeHistory:
             self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
         if entry.outcome is EntryOutcome.CANCELLED:
             return [ReplayEvent(entry.ended, Action.CANCEL, entry)]
+        # This result arrived after the job had stopped waiting for it. Keep it for the step's next try.
         if entry.outcome is EntryOutcome.RESULT and entry.of_try in self.failures:
             self._late.add(entry.of_try)
             return []
@@ -348,6 +357,7 @@ class _Cuts:
     def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
         cuts = [entry for entry in entries if entry.outcome is outcome]
         self._ends = [cut.ended for cut in cuts]
+        # Item i is the earliest start among ``cuts[i:]``. The extra last item is ``NEVER``.
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
 
     def after(self, position: Position) -> Position:

@@ -1,4 +1,9 @@
-"""The rules of the storage formats 3 to 5. Stored jobs still need them, and so do the older workers of a mesh."""
+"""The rules of the storage formats 3 to 5. Stored jobs still need them, and so do the older workers of a mesh.
+
+A job's history has a *storage format*. Formats 3 and 4 record only successful results, each under the call's *legacy
+name*. Format 5 adds failures and the order of outcomes, and format 6 also records which task made each call. A new
+result is stored under an *alias*, which is the legacy name whenever possible, so that older workers still find it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ def needs_format_6(entry: Entry) -> bool:
 
 
 def is_running_sleep(entry: Entry, wall_ms: int) -> bool:
-    """The formats 3 and 4 store a sleep as a result as soon as the sleep begins."""
+    """Whether this is an unfinished sleep of format 3 or 4, which store a sleep's result as soon as it begins."""
     return not entry.name and entry.step.kind == OperationKind.SLEEP and entry.step.ended_ms > wall_ms
 
 
@@ -89,7 +94,8 @@ class LegacyScope:
     def __init__(
         self, scope: str, entries: Sequence[Entry], results: LegacyResults, prefix: str, stored_keys: Container[str]
     ) -> None:
-        # Only format 6 records which task made each call. In a scope that began earlier, calls count by their order.
+        # Only format 6 records which task made each call. If the job or step began in an earlier format, identical
+        # calls are told apart by their order instead.
         self.has_origins = not results.has_any and all(entry.occurrence for entry in entries if entry.alias)
         self._scope = scope
         self._results = results
@@ -106,6 +112,7 @@ class LegacyScope:
         alias = self._aliases.get(name) or identity.legacy_name.text
         key = step_key(self._scope, alias)
         entry = self._results.find(key)
+        # If another call already uses the legacy name, store this call's result under its own name.
         is_taken = entry is None and self._prefix + key in self._stored_keys
         is_taken = is_taken or (is_shared and self._owners.get(alias, name) != name)
         return name if is_taken else alias, entry

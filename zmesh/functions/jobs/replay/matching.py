@@ -1,4 +1,15 @@
-"""Decides which recorded call a call repeats. A recorded outcome must go only to the call that produced it."""
+"""Decides which recorded call a call repeats. A recorded outcome must go only to the call that produced it.
+
+When a job is replayed, it makes its calls again, but possibly in another order or with slightly different arguments,
+such as a new timestamp. Matching uses these terms:
+
+- A call's *digest* is a hash of what identifies it, such as a step's function and arguments, or the step's id.
+- *Namesakes* are calls with the same digest. Each gets a distinct *name*, under which its outcome is recorded.
+- A call's *origin* says which task has made it, and how often that task had made the same call before.
+- A call has *checksums* of its arguments. The first ``Call.binding`` of them are *binding*: they must agree with the
+  recorded ones. For example, the URL of an HTTP request is binding, whereas a prompt in its body may change.
+- A recorded name is *unclaimed* until the replay has assigned it to a call.
+"""
 
 from __future__ import annotations
 
@@ -131,9 +142,10 @@ class CallHistory:
         return replace(identity, alias=alias), entry
 
     def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
-        """Return a call's own entry, marked as ``EXACT``, if the replay has already given it to another call.
+        """Detect that the replay has given this call's recorded outcome to an earlier call by mistake.
 
-        An id in that call's arguments was then not random, because this call has exactly the recorded arguments.
+        That happens if the earlier call differed only in what looked like a random id. The mistake shows when this call
+        arrives with exactly the recorded arguments. Returns the entry, marked as ``EXACT``, or None if all is well.
         """
         arguments = identity.origin.arguments
         # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
@@ -184,6 +196,8 @@ class CallHistory:
         # The task that made the recorded call may still repeat it. Choose no match while that task is busy.
         if owner is not None and not owner.is_idle and not is_owner_waiting:
             return None
+        # Identical arguments match from any task. Similar arguments match only if the recorded task is among the
+        # candidates, or does not exist in this attempt. Changed arguments must come from that task, if it exists.
         has_owner = bool(task) and (owner is not None or task in self._tasks.ended)
         alike = calls[Likeness.ALIKE] if is_owner_waiting or not has_owner else []
         best = calls[Likeness.SAME] or alike or (own if has_owner else calls)[Likeness.CHANGED]
@@ -245,7 +259,8 @@ class Namesakes:
     def compare(self, name: Name, identity: CallIdentity) -> Likeness:
         """Compare a call with the recorded call ``name``.
 
-        Plain arguments may change only in a call of the same task, and only where their checksums are not binding.
+        Arguments that differ by more than timestamps and random ids normally count as ``CHANGED`` only if the same task
+        makes the call, and all binding checksums agree. Otherwise, the result is ``OTHER``.
         """
         origin, recorded, spelling = self._recorded[name]
         checksums = identity.checksums

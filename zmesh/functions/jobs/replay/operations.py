@@ -400,7 +400,8 @@ class InputOperation(Work):
         if stored is None:
             return None
         if claim.record.starts > 1:
-            # A validator of the answer may have crashed the last worker, which counts only if the job is not suspended.
+            # Store that the job is no longer suspended. If a validator of the answer crashes this worker, as it may
+            # have crashed the last one, the crash then counts against the job.
             attempt.slot.hold()
             try:
                 await attempt.journal.flush_shielded()

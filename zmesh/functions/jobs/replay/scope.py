@@ -210,6 +210,7 @@ class Scope:
         return self._run(operation)
 
     async def _run(self, operation: Work) -> Any:
+        """Replay or execute an operation, and return its result or raise its error."""
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
         self._driver.begin(operation)
@@ -276,6 +277,8 @@ class Scope:
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
         operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+        # An earlier try finished after the job had stopped waiting. Treat the operation as new, but let it reuse that
+        # result if the arguments are the same, and the earlier try did not modify them.
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
             operation.is_counted = True
             if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:

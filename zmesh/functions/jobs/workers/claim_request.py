@@ -18,7 +18,8 @@ from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, ReadResult, Txn, TxnDone
 
-# After this many crashes, a job is a poison candidate: it may be their cause. A node runs one candidate at a time.
+# After its worker has crashed this many times, a job is a *poison candidate*: it may be causing the crashes. A node
+# runs one candidate at a time, so that a harmless job is not blamed for the crashes of another.
 POISON_CRASHES: Final = 2
 # One poison candidate keeps the next one waiting for at most this time.
 MAX_ISOLATION_S: Final = 30.0
@@ -48,10 +49,15 @@ class ClaimRequest:
         workers: Container[str],
         isolation: asyncio.Lock,
     ) -> None:
-        """``worker`` is registered under ``lease``, among ``workers``. A poison candidate must hold ``isolation``."""
-        # The revision of the job's open key is that of the offer until the claim succeeds, and then that of the claim.
+        """Prepare the claim.
+
+        ``worker`` is this worker's name, ``lease`` is the lease of its registration, and ``workers`` has the names of
+        all registered workers. ``limits`` comes from ``HeldLimits.acquire``. ``isolation`` is the lock that a poison
+        candidate holds while it runs.
+        """
+        # This is the revision of the job's entry in the queue (its open key): first as offered, and then as claimed.
         self.revision = offer.revision
-        # The claim is stored, or the outcome of its transaction is unknown.
+        # This is true if the claim is stored, or if the outcome of its transaction is unknown.
         self.may_be_written = False
         self.has_slot = True  # This is ignored once an execution owns the slot.
         # The claim has failed although the job is unchanged, usually because another worker holds the job or a limit.
@@ -145,7 +151,7 @@ class ClaimRequest:
         if record.starts:
             self._attempt_writes = await self._store.interrupted_attempt_writes(record)
         now_ms = self._store.runtime.wall_ms()
-        # Earlier refusals no longer count if the job has made progress since.
+        # Forget which workers have declined the job, if it has made progress since then.
         declined_by = record.declined_by if record.is_declined else ()
         # After too many crashes, the job is only claimed to be marked as failed.
         will_start = record.crashes < self._context.max_crashes

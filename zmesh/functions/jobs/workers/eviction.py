@@ -1,7 +1,8 @@
-"""Ends the claims of a worker process that hangs, on its behalf.
+"""Releases the jobs of a hung worker process, so that only the job that has caused the hang is penalized.
 
-The supervisor does this after it has suspended the process, and before it kills it. Once the process is gone, other
-workers claim whatever is left, and count a crash for each such job.
+The supervisor process does this after it has suspended the worker, and before it kills the worker. The guilty job's
+attempt fails, and the innocent jobs are requeued without a penalty. Jobs that are not released here are claimed by
+other workers once the process is gone, and a crash is then counted against each of them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import KeyValue, Operation, Txn
 from zmesh.state.strong.store import StrongStore
 
-# A job can cause a hang without being on the stack, for example by a call. It must not move for free forever.
+# A job can cause a hang without appearing on the stack, for example through a call to another function. So if a hang
+# has no suspect, a job is requeued without a penalty only while it has had fewer than this many attempts.
 MAX_FREE_STARTS: Final = 10
 
 
@@ -32,7 +34,8 @@ class Hang(NamedTuple):
     reason: str
     stack: str
     suspects: dict[str, RetryPolicy]  # The keys are the uids of the jobs that may have caused the hang.
-    is_certain: bool  # Only one thread can have caused the hang.
+    # This is true if only one thread can have caused the hang.
+    is_certain: bool
 
 
 async def evict_jobs(strong: StrongStore, hang: Hang) -> None:
@@ -61,7 +64,10 @@ async def _evict_job(strong: StrongStore, keys: JobKeys, entry: KeyValue, hang: 
 
 
 def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) -> tuple[Operation, ...]:
-    """The writes that end a claim. There are none for a job whose fault is uncertain, so that job counts a crash."""
+    """Return the writes that requeue an innocent job, or that fail the attempt of the guilty job.
+
+    If it is unclear whether the job is guilty, there are no writes, so its next claim counts a crash.
+    """
     attempt = replace(latest_attempt(record), outcome="moved", ended_ms=hang.at_ms)
     record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
     policy = hang.suspects.get(record.uid)
@@ -71,7 +77,8 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     if policy is None or not hang.is_certain:
         return ()
     error = {"error_type": "WorkerHung", "error_text": f"the job's worker {hang.reason}, and was killed"}
-    # A supervisor cannot tell which functions the frames belong to. The mark hides them all from restricted tokens.
+    # A supervisor cannot tell which functions the frames belong to. Marking the traceback as truncated (``OMISSION``)
+    # makes the gateway hide all of it from restricted tokens.
     write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack + OMISSION, **error))
     record = replace(without_worker_fields(record), failures=record.failures + 1, crashes=0, details=None, **error)
     if record.failures > policy.retries:

@@ -1,4 +1,4 @@
-"""``HeldLimits``: acquires the permit and the concurrency key of an offer, and releases them afterwards."""
+"""``HeldLimits``: acquires and releases a job's share of its function's rate limit and per-key concurrency limit."""
 
 from __future__ import annotations
 
@@ -20,8 +20,13 @@ from zmesh.state.protocol.kv_store import Compare, CompareTarget, Put, Relation,
 class HeldLimits:
     """A worker's writes for the mesh-wide limits.
 
-    A claim takes a *permit* of the rate limit and a *hold* on the concurrency key, in its own transaction. Both are
-    released later, in the background. ``RateLimiter`` and ``KeyLimiter`` explain the keys.
+    The transaction that claims a job also writes up to three keys for the limits:
+
+    - A *permit* allows one start under the rate limit. It is returned once the job has started (see ``RateLimiter``).
+    - A *hold* shows that the attempt uses a concurrency key. It is deleted when the attempt ends (see ``KeyLimiter``).
+    - A *gate* counts claims, so that simultaneous claims cannot exceed the limit of a concurrency key.
+
+    Permits and holds are released in the background.
     """
 
     def __init__(self, worker: str, store: JobStore) -> None:
@@ -35,7 +40,7 @@ class HeldLimits:
         self._wakeup = asyncio.Event()
 
     def acquire(self, offer: Offer, lease: int) -> Txn:
-        """What the claim of an offer adds to its transaction."""
+        """Return the conditions and writes to add to the transaction that claims the offered job."""
         keys = self._store.keys
         conditions = []
         writes = []
@@ -49,7 +54,8 @@ class HeldLimits:
             hold = f"{keys.hold}{offer.concurrency_key} {offer.revision} {lease}/{offer.job_id}"
             self._holds[offer.job_id] = hold
             writes.append(Put(hold, self._worker.encode(), lease))
-        if offer.gate_below:  # The gate is written last, so whoever sees it has seen the claim.
+        # The gate is written last, so that a dispatcher that sees the new gate has also seen the claim.
+        if offer.gate_below:
             gate = keys.gate + offer.concurrency_key[:GATE_DIGITS]
             conditions.append(Compare(gate, CompareTarget.VERSION, Relation.LESS, offer.gate_below))
             writes.append(Put(gate, b""))

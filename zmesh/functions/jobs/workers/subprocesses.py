@@ -1,6 +1,6 @@
-"""Kills the subprocesses for whose exit a stopped job was waiting.
+"""Kills the subprocesses that a job was waiting for when it was stopped, for example in ``subprocess.run``.
 
-Other subprocesses that the job has started stay, because later jobs may share them, as they do a pool or a browser.
+The job's other subprocesses keep running, because later jobs may share them. Examples are a process pool or a browser.
 """
 
 from __future__ import annotations
@@ -18,20 +18,28 @@ from zmesh.base.interpreter.internals import object_waited_for
 from zmesh.base.system import is_in_this_session, process_age_s, process_parents
 
 Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
-_AGE_TOLERANCE_S: Final = 0.25  # the two ages come from different clocks, which are read one after the other
+# The age of a process and the age of an attempt come from different clocks, so comparing them needs a tolerance.
+_AGE_TOLERANCE_S: Final = 0.25
 
 
 def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_age_s: float) -> list[Subprocess]:
-    """Leaves out processes that are older than the attempt, because other code has started them."""
+    """Return the subprocesses that the frames in ``stacks`` are waiting for.
+
+    Processes that are older than the job's attempt are left out, because other code has started them.
+    """
     objects = (object_waited_for(frame) for stack in stacks for frame, _ in stack)
     processes = (each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process))
     return [process for process in processes if process_age_s(process.pid) < attempt_age_s + _AGE_TOLERANCE_S]
 
 
 def kill_with_descendants(process: Subprocess) -> None:
-    """Spares a process that has left this session, as a daemon does, and its descendants."""
+    """Kill a child process and its descendants.
+
+    A process that has started its own session, as a daemon does, is spared together with its descendants.
+    """
     parents = {pid: parent for pid, parent in process_parents().items() if is_in_this_session(pid)}
     pids = [process.pid] if process.returncode is None and parents.get(process.pid) == os.getpid() else []
+    # The list grows during the loop, as each process adds its children.
     for pid in pids:
         with suppress(OSError):
             os.kill(pid, signal.SIGKILL)

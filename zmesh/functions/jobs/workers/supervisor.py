@@ -116,7 +116,7 @@ class WorkerSupervisor:
                 if worker not in self._hand_overs:
                     worker.close()
             waited_s = await context.store.strong.wait_after_refusal(waited_s)
-            # Close the worker again, because the store has also refused to revoke its lease.
+            # Close the worker again to retry revoking its lease, which the store has also refused.
             worker.close()
 
     def _is_healthy(self, agent_id: int) -> bool:
@@ -143,7 +143,8 @@ class WorkerSupervisor:
             worker_task.cancel()
             return
         worker.stop_claiming()
-        self._clock_watcher.check()  # The next worker must find the corrected deadlines.
+        # If the system clock has changed, correct the jobs' deadlines before another worker reads them.
+        self._clock_watcher.check()
         self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "job handover")
 
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:

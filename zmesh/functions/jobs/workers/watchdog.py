@@ -30,7 +30,7 @@ SIGNIFICANT_GROWTH: Final = 1.25
 
 
 class LongestInterval(Struct, array_like=True, frozen=True):
-    """The longest time for which a job has shown no progress, and has then continued. Workers share it in the store."""
+    """The longest time for which a healthy job has shown no progress. Workers share this value through the store."""
 
     seconds: float = 0.0
     at_ms: int = 0
@@ -100,8 +100,9 @@ class WorkerActivity(NamedTuple):
 class QueueWatchdog:
     """Publishes whether one worker is stalled, and reports the incidents of its function's queue.
 
-    A stalled worker writes its reason into its own key. The queue is stalled when all workers have done so, and a
-    declined job is stuck when all have declined it. Callers read the same keys for ``JobStatus.obstacle``.
+    A stalled worker writes the reason into its registration in the store, and the queue counts as stalled once all
+    workers have done so. A worker *declines* a job that its code cannot decode or replay, and the job counts as stuck
+    once all workers have declined it. Callers read the same keys for ``JobStatus.obstacle``.
     """
 
     def __init__(self, worker: str, store: JobStore, workers: Mapping[str, KeyValue]) -> None:
@@ -137,7 +138,7 @@ class QueueWatchdog:
         self._stored_interval = self._detector.longest
 
     def note_activity(self) -> None:
-        """A job may need a slot."""
+        """Resume the periodic checks, because a job may be running or waiting for a slot."""
         self._wakeup.set()
 
     def note_interruption(self) -> None:
@@ -188,7 +189,7 @@ class QueueWatchdog:
         return f"no progress in the queue of {self._function} for more than {limit_s:.0f} s: {cause}"
 
     async def _publish(self, stall_reason: str) -> None:
-        """Write what has changed, which is usually nothing."""
+        """Store this worker's stall reason and the longest interval, if either has changed."""
         own = self._workers.get(self._worker)
         interval = self._detector.longest
         writes = []

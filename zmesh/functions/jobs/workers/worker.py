@@ -65,9 +65,9 @@ class Worker:
     """Takes the jobs of one function from the Raft store, and runs each in an ``Execution``.
 
     A worker registers itself as a key under a lease, and claims the jobs that the function's dispatcher offers. It
-    watches only the registrations: the dispatcher tells it when one of its jobs is cancelled, answered or taken. The
-    claim itself has no lease, so an outage of the store cancels nothing. Wrongly presuming a worker dead costs a
-    repeated step, and never a result.
+    watches only the registrations: the dispatcher tells it when one of its jobs is cancelled, answered, or taken by
+    another worker. The claim itself has no lease, so an outage of the store cancels nothing. If a worker is wrongly
+    presumed dead, a step may run twice, but no recorded result is lost.
 
     A worker is used once, from ``run`` to ``hand_over``. A node that resumes after a drain creates a new worker, with
     another name.
@@ -89,8 +89,10 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._task_context = copy_context()  # A job must not inherit the context in which its offer arrives.
 
-        self._workers: dict[str, KeyValue] = {}  # the registrations, by name
-        self._seen_at: dict[str, float] = {}  # the loop time at which each registration was seen
+        # This maps the name of each worker to its registration in the store.
+        self._workers: dict[str, KeyValue] = {}
+        # This has the event loop time at which each registration was seen.
+        self._seen_at: dict[str, float] = {}
         self._watchdog = QueueWatchdog(name, context.store, self._workers)
         self._limits = HeldLimits(name, context.store)
         self._client = DispatchClient(name, context, shared.channel, self._may_claim)
@@ -111,7 +113,7 @@ class Worker:
         self._must_verify = asyncio.Event()
 
         self._history = self._runtime.history.series(self._store.function, "jobs")
-        self._claimed_at = 0.0  # when the latest claim began
+        self._claimed_at = 0.0  # This is when the latest claim began.
 
         # This future gets the first store error of any job's task, which ends ``run``.
         self._store_error = self._loop.create_future()
@@ -270,8 +272,11 @@ class Worker:
         if self._prune_timer is not None:
             self._prune_timer.cancel()
         is_undecided = False
-        is_spared = self._processes.are_enough_up(key.rpartition(" ")[0] for key in self._workers if key < self._name)
-        for name, worker in () if is_spared or self._is_leaving else self._workers.items():
+        # Only the first few living workers, in the order of their names, revoke leases.
+        others_will_revoke = self._processes.are_enough_up(
+            key.rpartition(" ")[0] for key in self._workers if key < self._name
+        )
+        for name, worker in () if others_will_revoke or self._is_leaving else self._workers.items():
             if name == self._name:
                 continue
             process = name.rpartition(" ")[0]
@@ -398,6 +403,8 @@ class Worker:
         earlier = self._shared.attempts.get((self._store.function, job_id))
         if earlier is not None:
             self._defer(job_id)
+        # If an earlier attempt has computed the concurrency key that the dispatcher lacks, return the offer with that
+        # key. The dispatcher then offers the job again once the key is below its limit.
         lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
         key = record.computed_key if record is not None and lacks_key else ""
         if key or record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
@@ -436,6 +443,10 @@ class Worker:
             self._limits.release_hold(job_id)
 
     def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_own: bool, _task: object) -> None:
+        """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded.
+
+        ``was_own`` says that the job was already assigned to this worker when it was offered.
+        """
         del self._job_tasks[job_id]
         self._early_states.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
@@ -458,7 +469,8 @@ class Worker:
                 self._defer(job_id)  # The dispatcher then says whether jobs wait for the key.
         self._interrupted.discard(job_id)
         self._client.refill()
-        # A claim can succeed without a reply, and its retry can fail.
+        # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
+        # Report such a job as dropped, so that the dispatcher offers it again.
         may_be_claimed = (was_own or claim.may_be_written) if execution is None else not execution.claim.is_settled
         if may_be_claimed and not self._is_leaving:
             self._client.dropped[job_id] = claim.revision

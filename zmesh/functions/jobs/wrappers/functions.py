@@ -77,10 +77,11 @@ def calling_job(step_name: str) -> JobScope | None:
     scope = SCOPE.get()
     if not isinstance(job, Execution) or scope is None:
         return None
-    # A stopped attempt cancels its steps, so a task that it has left behind cannot continue unrecorded.
+    # Return the job even if its attempt has stopped. The step is then cancelled, so that a leftover task cannot
+    # continue without being recorded.
     if scope.attempt.lifecycle.loop is asyncio.get_running_loop():
         return JobScope(job, scope)
-    # In the thread of a sync step, the result of that step covers the call.
+    # The call comes from another event loop. Inside a step, that is fine, because the step's own result is recorded.
     if scope.id:
         return None
     raise UsageError(

@@ -1,7 +1,8 @@
 """``step_transport``: records the responses of an httpx client in the job that makes the requests.
 
-A library's own objects have timestamps, random ids and private state, but the bytes from which it builds them do not
-change. So a replay gives the library those bytes again, and zmesh needs to know none of its classes.
+The objects that a library such as an LLM client returns are hard to record, because they have timestamps, random ids
+and private state. So zmesh records the raw HTTP response instead. A replay gives the library the same bytes again, and
+zmesh needs to know none of the library's classes.
 """
 
 from __future__ import annotations
@@ -138,7 +139,9 @@ class RecordedResponse(NamedTuple):
 
 
 class FailedResponse(LargeError):
-    """An error status, an error event or a broken stream. As an exception, it makes a retry of the job ask again.
+    """Records a response that has an error status, an error event or a broken stream.
+
+    It is an exception so that the step counts as failed, and a retry of the job sends the request again.
 
     Its arguments are the fields of a ``RecordedResponse``. The name of this class is stored.
     """
@@ -189,8 +192,12 @@ class _ResponseStream:
         self._task.add_done_callback(self._on_outcome)
 
     async def _send(self, _digest: bytes) -> RecordedResponse:
-        """The argument tells concurrent requests apart on replay."""
-        with self._attempt.credentials:  # A transport quotes a header that it refuses.
+        """Send the request, and return the response to record. This method is the step's function.
+
+        ``_digest`` is unused here. As the step's argument, it lets a replay tell concurrent requests apart.
+        """
+        # Mask credentials in errors, because a transport's error message may quote a header that it rejects.
+        with self._attempt.credentials:
             response = await self._transport.handle_async_request(self._request)
         async with aclosing(response):
             self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
@@ -202,6 +209,7 @@ class _ResponseStream:
                     async for data in decoder.aiter_bytes():
                         self._decoded += data
             except Exception as error:
+                # If ``_stop_reading`` has set the timeout, the read was ended on purpose and has not failed.
                 if self._reading is None or self._reading.when() is None:
                     raise self._failure(response) from error
             finally:
@@ -239,6 +247,7 @@ class _ResponseStream:
             self._reading.reschedule(asyncio.get_running_loop().time() + after_s)
 
     def _on_outcome(self, task: asyncio.Task[RecordedResponse]) -> None:
+        """Pass the step's response or error to the client, except for the part that was already streamed live."""
         self._error = asyncio.CancelledError() if task.cancelled() else task.exception()
         recorded = task.result() if self._error is None else None
         if isinstance(self._error, FailedResponse):
@@ -279,7 +288,8 @@ class _ResponseStream:
             self._task.cancel()
             return
         self._stop_reading(0)
-        # A retry finds the failed step by the error with which the client closes the stream, or by an error's request.
+        # The client raises its own exception for a failed response. Copy the step's position in the history to that
+        # exception and to the request, so that ``Recorder.rewind`` knows which step a retry must repeat.
         reader_error = sys.exception()
         try:
             await self._task
@@ -290,5 +300,5 @@ class _ResponseStream:
 
 @cache
 def _stream_class(base: type) -> Any:
-    """httpx checks the base class of a stream, and zmesh imports neither ``httpx`` nor ``httpx2``."""
+    """Create a ``_ResponseStream`` subclass with the base class that httpx requires, without importing httpx."""
     return type("ResponseStream", (_ResponseStream, base), {})

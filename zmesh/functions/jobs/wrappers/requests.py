@@ -18,7 +18,8 @@ from zmesh.registry.discovery.addresses import is_loopback
 
 # The APIs of models take the prompt in a field with one of these names.
 PROMPT_FIELDS: Final = frozenset(("messages", "prompt", "contents", "input", "inputs", "inputText"))
-# Beside a prompt, such a field shows that a request goes to a model. Bedrock and Gemini name the model in the path.
+# A request counts as a call of a language model if it has a prompt and one of these fields. "model" alone is not
+# enough, because Bedrock and Gemini name the model in the URL's path.
 MODEL_FIELD: Final = re.compile(
     r"model|anthropic_version|max_tokens|max_gen_len|(inference|tool|generation|textGeneration)Config"
     r"|system_?[iI]nstruction"
@@ -26,9 +27,10 @@ MODEL_FIELD: Final = re.compile(
 
 
 class RequestStep(Step):
-    """A request gets only a response that was recorded for the same URL and the same fields of JSON or a form.
+    """The step that sends one HTTP request.
 
-    A prompt may differ, because a deploy or an unrecorded tool changes it. So may a body of any other type.
+    A replay gives the request a recorded response only if the URL and the fields of its JSON or form body are the same.
+    A prompt may differ, because a deploy or an unrecorded tool can change it. A body of any other type may differ too.
     """
 
     def __init__(self, send: Callable[[bytes], Any], request: Any, step_id: str) -> None:
@@ -38,12 +40,13 @@ class RequestStep(Step):
         self._parts = {
             # A local server often gets another port when it restarts.
             "port": None if is_loopback(url.host) else url.port,
-            # The path is passed as bytes, so that all of it counts.
+            # Pass the path as bytes, because ``plain_checksum`` would ignore the timestamps in a string.
             "path": url.raw_path.partition(b"?")[0],
             "query": parse_qs(url.query.decode("latin-1"), keep_blank_values=True),
             "body": fields,
             "prompt": prompt,
         }
+        # All parts except the last, the prompt, must match the recorded request.
         self.binding = len(self._parts) - 1
         self._has_temporary_path = bool(TEMPORARY_NAME.search(repr((self._parts["query"], fields)).encode()))
 
@@ -53,7 +56,10 @@ class RequestStep(Step):
 
 
 def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the data in the body of a request, and the part that may change. For a model, that is the whole body."""
+    """Split a request's body into ``(data that must match on replay, part that may differ)``.
+
+    In a request to a language model, the whole body may differ.
+    """
     whole = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
         return None, whole
@@ -65,7 +71,7 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     if not isinstance(fields, dict):
         return fields, whole if fields is None else {}
     if "jsonrpc" in fields:
-        # Each process counts its own calls.
+        # Ignore the JSON-RPC id, because it comes from a counter that differs between processes.
         fields.pop("id", None)
     prompt = {name: fields.pop(name) for name in PROMPT_FIELDS.intersection(fields)}
     is_for_model = any(map(MODEL_FIELD.fullmatch, fields)) or fields.keys() <= {"system", "tools"}

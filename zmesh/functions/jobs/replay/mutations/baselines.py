@@ -1,4 +1,11 @@
-"""Takes snapshots of a step's arguments. For a step with an id, the cost is limited however large they are."""
+"""Takes snapshots of a step's arguments, so that ``changes.py`` can detect how the step modifies them.
+
+A *baseline* is a shallow snapshot of one object. An argument gets a baseline for each object that is nested in it.
+
+For a step with an explicit id, the cost is limited, however large the arguments are. An argument that exceeds
+``MAX_OBJECTS`` or ``MAX_ITEMS`` is tracked only in part. A replay can restore changes to its outer objects. The rest is
+only *sampled*: a change in the sample is detected, but cannot be restored.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +31,14 @@ MAX_OBJECTS: Final = 16_000
 MAX_ITEMS: Final = 150_000
 # This many bytes of a buffer count as one item.
 BYTES_PER_ITEM: Final = 32
-# A larger argument is usually only read, so less time is spent on it.
+# A larger argument gets these lower limits, because steps usually only read such an argument.
 PARTIAL_OBJECTS: Final = 500
 PARTIAL_ITEMS: Final = 25_000
 # Of an argument that exceeds ``PARTIAL_OBJECTS``, only this many objects are restored. The others serve as a sample.
 RESTORED_OBJECTS: Final = 50
 # A collection that exceeds ``PARTIAL_ITEMS`` is compared by its size and by a sample of this many items.
 SAMPLE_ITEMS: Final = 64
-# This stands for the earlier contents of such a collection, if it has changed in another way than by appending.
+# This replaces the earlier contents of a sampled collection that has changed in any way other than by appending.
 UNKNOWN: Final[Contents] = [ABSENT]
 
 
@@ -60,7 +67,11 @@ class Baseline:
         return _size_of(self.value) >= self._size and is_same(self.contents, _sample_of(self.value, self._size))
 
     def load(self) -> Contents:
-        """Return all earlier contents. If a large collection still has its sample, they are its first items."""
+        """Return the object's complete contents from when the step began, or ``UNKNOWN``.
+
+        If only a sample was taken and still matches, assume that items were at most appended. The earlier contents are
+        then the collection's first items.
+        """
         if not self.is_complete:
             self.contents = _first_items(self.value, self._size) if self._has_same_sample() else UNKNOWN
             self.is_complete = True
@@ -139,13 +150,15 @@ class TrackedArgument:
         return True
 
     def _read_part(self, argument: Any) -> None:
-        """Read objects in the order of their rank: the Nth part of an object has N times its rank.
+        """Take snapshots of the most important objects of a large argument, in the order of increasing *rank*.
 
-        This favors outer objects and a chat's latest messages, and keeps one large attribute from crowding out others.
+        The argument has rank 1, and the Nth child of an object has N times that object's rank. Children are counted
+        from the end. This favors outer objects and a chat's latest messages, and keeps one large attribute from
+        crowding out the others.
         """
         room = PARTIAL_ITEMS
-        # An entry says whether an object's parts are a sample. The rank of its next part and a tiebreaker follow, and
-        # then its own rank and its remaining parts.
+        # The heap has one entry per parent object: (whether its children are only a sample, rank of its next child,
+        # tiebreaker, its own rank, iterator of its remaining children).
         queue = [(False, 1, 0, 1, self._mutable_parts([argument]))]
         while queue and len(self._seen) <= PARTIAL_OBJECTS:
             is_sample, rank, number, parent_rank, siblings = heappop(queue)

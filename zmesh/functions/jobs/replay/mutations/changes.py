@@ -162,7 +162,8 @@ class ArgumentWatch:
         each_argument = [TrackedArgument(each, is_limited) for each in arguments.values()]
         each_argument.sort(key=lambda each: each.is_complete)
         tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
-        # A change to one of these objects is not restored, because it probably comes with untracked ones.
+        # These objects appear only in the sampled part of a large argument. A change to one of them is not restored,
+        # because the step has probably changed untracked objects too.
         self._sampled = tracked.keys() - {key for each in each_argument for key in each.baselines.keys() - each.sampled}
         for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()], tracked):
             self._join(baseline, path)
@@ -294,6 +295,7 @@ class ArgumentWatch:
         return patches
 
     def _is_optional(self, baseline: Baseline) -> bool:
+        """Whether a replay may skip a change to this object (see ``ObjectPatch.is_optional``)."""
         kind = kind_of(baseline.value)
         if baseline.is_optional or baseline in self._inherited or kind is ObjectKind.OTHER:
             return True
@@ -369,6 +371,7 @@ class ArgumentWatch:
         self._patches(self._changed())
 
     def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader, *, is_shared: bool) -> None:
+        """Apply one recorded patch, and keep the changes that the job's own code has made. Raises ``EDIT_ERRORS``."""
         if patch.problem:
             raise ValueError(patch.problem)
         baseline = known[patch.path]

@@ -2,6 +2,9 @@
 
 An *edit* describes the change to one object. It stores only new data: appending to a list does not store the whole list
 again. An object that was already in the arguments is stored as a reference, so a replay preserves its identity.
+
+For example, appending "c" to ``["a", "b"]`` gives the edit ``[["keep", 0, 2], "c"]``. The edit of a dict has an item
+``[key, value]`` for each assignment, and ``[key]`` for each deletion. The encoding of one value is called its *form*.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ class EditWriter:
         return edit
 
     def _sequence_edit(self, before: list[Any], after: list[Any]) -> list[Any]:
+        """Encode ``after`` as new items and as runs ``["keep", start, stop]``, which copy a slice of ``before``."""
         tokens = list(map(token_of, before))
         first_indexes = {token: index for index, token in reversed(list(enumerate(tokens)))}
         edit: list[Any] = []
@@ -95,6 +99,7 @@ class EditWriter:
         return edit
 
     def _form(self, value: Any, replaced: Any = None) -> Any:
+        """Encode a value: a scalar as itself, and anything else as a tagged list. ``replaced`` is the old value."""
         cls = type(value)
         if cls is str and type(replaced) is str and len(replaced) >= MIN_PREFIX_CHARS and value.startswith(replaced):
             return ["suffix", len(replaced), value[len(replaced) :]]

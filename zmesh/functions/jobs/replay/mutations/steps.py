@@ -1,4 +1,8 @@
-"""``StepChanges``: connects the watch on a step's arguments with the job's history."""
+"""``StepChanges``: connects the watch on a step's arguments with the job's history.
+
+A step may modify its arguments, for example by appending to a list. A replay skips the step, so it must reapply those
+changes. An ``ArgumentWatch`` (``changes.py``) detects them, and they are stored in the step's history entry.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,10 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 
 class StepChanges:
-    """Encodes one operation's changes to arguments, and restores them. It blocks the job if it cannot."""
+    """Records one operation's changes to its arguments, and restores them in a replay.
+
+    If the changes cannot be restored, the job is blocked.
+    """
 
     def __init__(self, attempt: AttemptContext, watch: ArgumentWatch) -> None:
         self.watch = watch

@@ -113,7 +113,8 @@ class JobSlot:
     async def drain(self, grace_s: float | None) -> None:
         """Keep the job from starting new work, and wait up to ``grace_s`` seconds for the job to release its slot.
 
-        With infinite time, the job continues until it ends or is suspended.
+        If ``grace_s`` is ``inf``, the job may keep starting work until it ends or is suspended. If it is None, the job
+        starts no new work, and the wait has no limit.
         """
         self.is_draining = self.is_draining or grace_s != inf
         with suppress(TimeoutError):

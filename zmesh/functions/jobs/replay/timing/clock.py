@@ -142,6 +142,7 @@ class ScopeClock:
             self._loop.call_soon(wakeup.run)
 
     def on_due(self, wakeup: Wakeup) -> None:
+        """Handle an expired timer or a finished thread: fire it now, queue it, or leave it to the replay."""
         wakeup.is_due = True
         if wakeup.is_alone or self.is_closed:
             self.fire(wakeup)
@@ -176,6 +177,7 @@ class ScopeClock:
             self._loop.call_soon(self._count_down, ticks, False)
 
     def _count_down(self, ticks: int, has_fired: bool) -> None:
+        """Wait ``ticks`` loop iterations, then fire the due wakeups. Alternate with outcomes, so neither starves."""
         if ticks:
             self._loop.call_soon(self._count_down, ticks - 1, has_fired)
         elif self._due and not (has_fired and self._is_outcome_waiting):
@@ -281,6 +283,7 @@ class ScopeClock:
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS
 
     def _date_timers(self, set_at_us: int) -> None:
+        """Compute the deadlines of the replay's new timers, as if they had been set at ``set_at_us``."""
         for timer in self._undated:
             timer.due_us = set_at_us + timer.delay_us
             if timer.is_alone or not self.is_exact:

@@ -1,4 +1,8 @@
-"""The ends of sleeps, questions and step backoffs, which keep their distance when the worker's clock is set."""
+"""Deadlines for a job's sleeps, questions and retry delays, which stay correct when the system clock is changed.
+
+A deadline is stored as a wall-clock time, so that another worker can resume the wait. If the clock is set forward by an
+hour during a ten-minute sleep, the deadline moves by an hour too, and the sleep still takes ten minutes.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,9 @@ CLOCK_CHECK_S: Final = 60.0
 class Deadline:
     """The wall-clock time at which a job stops waiting.
 
-    A deadline that this attempt has computed moves with the clock when that is set. One from the job's history stays,
-    because its clock may have been right: a machine that reboots hours behind must not add those hours to a sleep.
+    A deadline that this attempt has computed moves along when the clock is changed. A deadline from the job's history
+    does not move, because it may have been computed with a correct clock. For example, if a machine reboots with its
+    clock hours behind and then corrects it, those hours must not be added to a sleep.
     """
 
     def __init__(self, runtime: NodeRuntime, wall_ms: int, *, is_from_history: bool) -> None:
