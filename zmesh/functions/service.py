@@ -51,8 +51,9 @@ def _options_for_serving(function: Any) -> FunctionOptions:
 class FunctionService:
     """The functions that one network serves, and what it knows of those of the mesh.
 
-    Every remote refers to this object, which survives leaving and joining again. The catalog and the jobs belong to one
-    node, so each is created on first use and dropped by ``close``.
+    Every ``Remote`` (a caller's proxy for a function) refers to this object, which survives when the network leaves the
+    mesh and joins again. Each join creates a new node. The catalog of the mesh's functions and the job service belong
+    to that node, so each is created on first use and dropped by ``close``.
     """
 
     def __init__(self, reference: NodeReference) -> None:
@@ -144,6 +145,7 @@ class FunctionService:
             node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
         if server.slots is not None:
             node.agent_manager.slot_server.add(agent.agent_id, server.slots)
+        # Drop the servers whose agents have been closed.
         for closed in [other for other, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]

@@ -2,6 +2,9 @@
 
 A step is identified by its function's qualified name and its arguments, or by an explicit id, and never by its position
 in the job.
+
+A job resumes by *replay*: its function runs again from the top, and each step that has a recorded result returns that
+result. Calls are compared by the *canonical form* of their arguments, an encoding that is the same in every process.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class RemoteFunction:
 
 
 class Parameters(NamedTuple):
-    """What it takes to recognize one call of a function, however it is written."""
+    """A function's parameter names and defaults, by which ``f(1)`` and ``f(x=1)`` are recognized as the same call."""
 
     # The names of the parameters that can be passed by position.
     positional: tuple[str, ...] = ()
@@ -127,9 +130,10 @@ class Step:
         # Most work can be skipped for scalar arguments, because none of them is a context, and none can change.
         self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
         self.id = step_id
-        # The arguments do not identify a step whose id the user has chosen, so it reads only a part of large ones.
+        # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly examined.
         self.has_chosen_id = step_id is not None and not is_wrapped
-        # A recorded call can be this call only if their first checksums agree. This is the number of those checksums.
+        # A recorded call matches this call only if this many of their leading checksums agree (see ``checksums``). The
+        # number is 0 unless the step is wrapped.
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
@@ -166,7 +170,10 @@ class Step:
             self.label = repr(step_id)
 
     def _name_arguments(self) -> None:
-        """Set the two views of the arguments that identify the call. Neither has a context."""
+        """Set ``_named`` to the arguments by parameter name, and ``_as_passed`` to the arguments as written.
+
+        Both leave out any ``Context``, because it does not identify the call.
+        """
         args = self.call.args
         keywords = self.call.keywords
         names: Iterable[str] = self._parameters.positional
@@ -230,9 +237,12 @@ class Step:
         return checksums
 
     def spelling(self, is_in_use: Callable[[object], bool]) -> bytes | None:
-        """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters.
+        """Return a second key for the call, based on how it is written, or None if there is no such key.
 
-        For a wrapped call with a temporary path, it is the checksums without that name. Those of version 0.7 keep it.
+        Unlike ``identity``, this key does not change when the function's defaults or parameter names do.
+
+        For a wrapped call whose arguments contain a temporary path, the key consists of the id and of checksums that
+        ignore the path's random name. The checksums that version 0.7 has recorded include that name.
         """
         if self.binding and self._has_temporary_path:
             return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
@@ -254,7 +264,11 @@ class Step:
 
     @cached_property
     def _data(self) -> list[tuple[str, Any, bytes]]:
-        """The name, value and canonical form of each argument that is data, or else of a lambda's variables."""
+        """The (name, value, canonical form) of each serializable argument.
+
+        For a function that is called without arguments, such as a lambda, its defaults and closure variables are used
+        instead.
+        """
         function: Any = self.call.func
         named = self._named
         if inspect.isfunction(function) and not (self.call.args or self.call.keywords):
@@ -272,7 +286,7 @@ class Step:
 
     @property
     def legacy_identity(self) -> bytes | None:
-        """The identity in formats 3 and 4, which know neither modules nor defaults; None if it has none."""
+        """The step's identity in the history formats 3 and 4, which ignore modules and defaults, or None."""
         if self.id is not None:
             return None
         try:
@@ -323,7 +337,7 @@ class Step:
         return ContentsCheckpoint(arguments.values(), saved)
 
     def remember_arguments(self, is_in_use: Callable[[object], bool] = lambda _: False) -> None:
-        """Let the step see its arguments as they are now, even if the job refills them before its next ``await``.
+        """Save the arguments' contents, so that the step sees them even if the job changes them before it starts.
 
         ``is_in_use`` says whether a change to an object may come from another step instead.
         """

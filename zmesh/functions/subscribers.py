@@ -1,4 +1,8 @@
-"""``SubscriberServer``: the handler of the agent that calls a ``@zmesh.subscriber`` for each event."""
+"""``SubscriberServer``: the handler of the agent that calls a ``@zmesh.subscriber`` for each event.
+
+A *plain* function is one that is not async, and runs in a thread. A *gap* is a run of events that the subscriber has
+missed. A ``Handover`` passes a subscription from an old worker process to its replacement (``topics/handover.py``).
+"""
 
 from __future__ import annotations
 
@@ -134,6 +138,7 @@ class SubscriberServer:
             logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 
     async def _handle(self, message: ReceivedMessage, following: deque[ReceivedMessage] | None = None) -> None:
+        """Handle one event. ``following`` has further events, which a plain function may handle in the same thread."""
         while self._gaps and self._gaps[0] <= self._mailbox.position:
             self._gaps.popleft()
             self._has_gap = True
@@ -210,6 +215,7 @@ def _takes_by_position(function: Callable[..., Any], signature: Signature) -> bo
     if not isinstance(unbound, FunctionType):
         return False
     code = unbound.__code__
+    # Skip ``self`` and the context, if present. The only remaining positional parameter must be the event.
     return code.co_varnames[(unbound is not function) + signature.takes_context : code.co_argcount] == signature.names
 
 
@@ -226,7 +232,10 @@ async def serve_subscribers_of_actor(cls: Any, network: Any) -> list[Agent]:
 
 
 def _forwarder(cls: type, method: Any, options: SubscriberOptions, network: Any) -> Callable[..., Any]:
-    """A subscriber that calls the method on the actor of each event's key. Without a queue, every host would."""
+    """Return a subscriber that passes each event to ``method`` of the actor that the event's key selects.
+
+    The subscription must have a queue. Otherwise every node that hosts the actor's class would forward the same event.
+    """
     signature = Signature(MethodType(method, cls)) if is_decorated(method) and options.subscription.queue else None
     if signature is None or len(signature.names) != 2:  # The second name is ``key``.
         raise UsageError("in an actor, it needs @zmesh.function, queue= and one parameter for the event")

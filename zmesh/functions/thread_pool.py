@@ -53,7 +53,11 @@ def as_failure(error: BaseException) -> RuntimeError:
 
 
 def raise_as_failure(error: BaseException) -> None:
-    """Raise ``as_failure`` for what async code of a user has raised, unless asyncio or Python needs it as it is."""
+    """Raise a ``RuntimeError`` in place of an exception such as ``SystemExit`` from a user's async code.
+
+    This returns for ordinary exceptions, cancellation, ``GeneratorExit`` and a possible Ctrl-C, which must propagate
+    unchanged.
+    """
     if isinstance(error, Exception | asyncio.CancelledError | GeneratorExit):
         return
     if isinstance(error, KeyboardInterrupt) and _may_be_ctrl_c():
@@ -81,7 +85,11 @@ class WorkItem(Protocol):
 
 
 class ThreadCall(msgspec.Struct, eq=False, weakref=True):
-    """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
+    """One call in a thread.
+
+    The result of ``future`` is the pair ``(result, error)``, because ``Future.set_exception`` refuses
+    ``StopIteration``.
+    """
 
     work: Callable[[], object]
     context: contextvars.Context
@@ -178,7 +186,10 @@ class ThreadPool:
         return await result if issubclass(type(result), Awaitable) else result
 
     def expect_end(self, call: WorkItem) -> None:
-        """Track a call that nobody waits for any more, and report it if it hangs. Callers see only a busy worker."""
+        """Track a call that nobody waits for any more, and report an incident if it hangs.
+
+        Without that report, a hung thread would only look like a busy worker.
+        """
         if call.has_ended:
             _, error = call.outcome
             release_locals(error)
@@ -248,7 +259,11 @@ class ThreadPool:
 
     @contextmanager
     def spare_thread(self) -> Iterator[None]:
-        """Allow one more thread within this context, because one only waits, perhaps for a call that is queued here."""
+        """Raise the thread limit by one during the block.
+
+        Use this while one of the pool's threads is only waiting, since it may wait for a call that is queued in this
+        pool.
+        """
         self._limit += 1
         self._wake()
         try:
@@ -329,7 +344,8 @@ class ThreadPool:
                 self._wake()
             call.run(self.network)
             self.post(call)
-            del call  # The traceback of its error keeps this frame.
+            # An error's traceback refers to this frame, and must not keep the call alive through it.
+            del call
 
     def _wait_for_call(self, wakeup: threading.Lock) -> bool:
         """Wait for a call. Returns False if this thread is to end."""

@@ -65,7 +65,8 @@ def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | 
     protected: list[BaseRoute] = [operation.route() for operation in OPERATIONS]
     protected += [route for module in ROUTES for route in getattr(module, "routes", ())]
     public: list[BaseRoute] = [route for module in ROUTES for route in getattr(module, "open_routes", ())]
-    origins = [origin.lower().removesuffix("/") for origin in origins]  # the form that browsers use
+    # Browsers send origins in lower case, and without a trailing slash.
+    origins = [origin.lower().removesuffix("/") for origin in origins]
     gateway = Gateway(network, limits or Limits())
     application = Starlette(
         routes=[*public, Mount("", app=Router(protected, middleware=[Middleware(_Authenticator)]))],
@@ -119,7 +120,8 @@ class _RequestFilter:
         except asyncio.CancelledError:
             if scope["type"] != "http" or not self._gateway.closing.done():
                 raise
-            if "has_begun" not in scope["state"]:  # otherwise the response is cut off
+            # If the response has already begun, no error can be sent, and it is left incomplete.
+            if "has_begun" not in scope["state"]:
                 closing = NotJoined("this node is shutting down: use another node's gateway")
                 await _error_response(scope, closing)(scope, receive, send)
 
@@ -199,7 +201,8 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
     """Explain Starlette's own errors: an unknown path, or a method that the path does not support."""
     status, headers = (error.status_code, error.headers) if isinstance(error, HTTPException) else (500, None)
     text = f"unknown path {request.url.path}: {request.scope.get('root_path', '')}/openapi.json lists all paths"
-    if headers and "Allow" in headers:  # Starlette names only the methods of the first route with this path
+    # Starlette lists only the methods of the first route with this path, so collect those of all routes.
+    if headers and "Allow" in headers:
         routes = [route for route in request.app.state.routes if route.matches(request.scope)[0] is not Match.NONE]
         headers = {"Allow": ", ".join(sorted({method for route in routes for method in route.methods}))}
         text = f"{request.url.path} takes {headers['Allow']}, not {request.method}"

@@ -1,8 +1,10 @@
 """Converts free text to typed values, for AI assistants and A2A agents, which write as people do in a chat.
 
-With a boolean schema, "Yes!" becomes True; with an enumeration, "large." becomes its member "Large". Text that cannot
+With a boolean schema, "Yes!" becomes True. With an enumeration, "large." becomes its member "Large". Text that cannot
 be converted stays a string, and the function that receives it reports the error. Only malformed JSON raises
-``InvalidArguments`` here. Schemas must be ``linked``.
+``InvalidArguments`` here.
+
+The schemas are JSON schemas. Callers must first resolve their ``$ref`` references with the function ``linked``.
 """
 
 from __future__ import annotations

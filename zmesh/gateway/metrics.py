@@ -93,7 +93,8 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "Event-loop lag."),
 }
-# A store node has no gateway, so the other nodes of its machine export its state. This has its latest report to each.
+# A store node is a separate process that runs a machine's Raft replica. It has no gateway, so the machine's other nodes
+# export its state. This maps each network to the latest report that it has fetched from the store node.
 _store_reports: Final[WeakKeyDictionary[AgentNetwork, NodeActivity]] = WeakKeyDictionary()
 
 
@@ -216,7 +217,8 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         *_counters(statistics, node),
         *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
         *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
-        _tokens(network, node),  # This also updates the problems.
+        # ``_tokens`` also updates the node's problems, so it must come before ``_problems``.
+        _tokens(network, node),
         *_problems(network, store, node),
         *_refusals(network, statistics, node),
         *_audit(network, node),

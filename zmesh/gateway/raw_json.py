@@ -34,7 +34,8 @@ def validated(text: str | bytes) -> Raw:
 
 def _checked(text: str | bytes) -> Raw:
     if isinstance(text, bytes) and not text.isascii():
-        text.decode()  # msgspec does not check the UTF-8 of what it skips
+        # Check the UTF-8 here, because msgspec does not check the parts that it skips.
+        text.decode()
     return _decode_raw(text)
 
 
@@ -80,7 +81,11 @@ def fields_of(raw: Raw, names: Iterable[str]) -> dict[str, Raw]:
 
 
 def members_of(raw: Raw, expected: Iterable[str], *, forbid_unknown: bool = True) -> dict[str, Raw]:
-    """All fields of an object. In a large one, which could have millions, others than the expected are not read."""
+    """Return all fields of a JSON object, with their values still encoded.
+
+    An object above ``MAX_DECODED_BYTES`` could have millions of fields, so only the ``expected`` ones are read from it.
+    Any other field is then an error with ``forbid_unknown``, and is otherwise skipped.
+    """
     if len(raw) > MAX_DECODED_BYTES:
         return _fields(raw, tuple(expected), forbid_unknown=forbid_unknown)
     return _decode_members(raw)

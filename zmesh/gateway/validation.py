@@ -18,7 +18,8 @@ from zmesh.frontend.schemas import DEFINITIONS
 from zmesh.serialization.mismatch import MISSING, SHOWN_CHOICES, UNKNOWN, Mismatch, not_among, shown
 from zmesh.serialization.references import subschemas
 
-# The limit of checks for one value. Unions that refer to each other can need exponentially many.
+# A step is one check of a value against a schema. The steps are limited, because unions that refer to each other can
+# need exponentially many. A value gets ``BASE_STEPS`` plus ``STEPS_PER_BYTE`` for each byte, up to ``MAX_STEPS``.
 BASE_STEPS: Final = 10_000
 STEPS_PER_BYTE: Final = 4
 COMPARISONS_PER_STEP: Final = 32

@@ -1,8 +1,10 @@
 """Programs send and receive through an ``Agent``. This module has its public methods and their fast paths.
 
-``Agent.send`` appends a message directly to an outbox if the route is cached (``routes/cache.py``) and there is credit.
-Otherwise, its options become one ``SendOptions``. What no cache can take goes to ``AgentManager.send``, the one slow
-path, which finds the route and waits for credit. ``Agent.publish`` and ``AgentManager.publish`` work alike.
+A *route* holds a destination, the send options, and the outbox that leads there. *Credit* is how much the receiving
+node still allows this node to send. ``Agent.send`` appends a message directly to the outbox if the route is cached
+(``routes/cache.py``) and there is credit. Otherwise it collects the options in one ``SendOptions``, and tries the other
+caches. If none of them applies, the message goes to ``AgentManager.send``, the one slow path, which finds the route and
+waits for credit. ``Agent.publish`` and ``AgentManager.publish`` divide their work in the same way.
 
 An outbox (``outbox.py``) is flushed once per iteration of the event loop. If the sender has been idle, the outbox is
 flushed immediately (``pacing.py``).

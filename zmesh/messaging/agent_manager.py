@@ -488,6 +488,7 @@ class AgentManager:
             is_open = has_room(outbox, destination.agent_id)
             is_immediate = is_open and len(payload) <= outbox.whole_bytes
             # A handler must not wait for the agents of its own capability, because they may all wait for each other.
+            # ``own`` is the agent of the calling handler, if that agent could take the message itself.
             own = None if is_immediate else self._cyclic.own_candidate(to)
             if own is not None and not is_open and to.choice not in KEYED:
                 destination = own
@@ -558,7 +559,8 @@ class AgentManager:
         if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
             sender = self._mailboxes.of_current_handler()
             if sender is not None and sender.agent_id == route.to_agent:
-                # A long backlog would drop these messages, so they keep their backpressure while that is safe.
+                # A message is perishable if it has a TTL, or if its mailbox drops messages when full. A long backlog
+                # would lose such messages, so the handler still waits for room, unless waiting would block its agent.
                 is_perishable = sender.drops or route.ttl_ms
                 if not is_perishable or await self._cyclic.would_block_agent(sender):
                     return await self._cyclic.send_locally(sender, route, payload, label)

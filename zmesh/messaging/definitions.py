@@ -1,4 +1,7 @@
-"""Where a handler or a served function is defined. Clients import this module, so it imports no node."""
+"""Finds where a handler or a served function is defined, and warns if two definitions of it are served at once.
+
+Clients import this module too, so it must not import the code of a node.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ if TYPE_CHECKING:
     from zmesh.messaging.agent import Agent
     from zmesh.messaging.mailboxes.mailbox import Mailbox
 
-MAX_WRAPPERS = 100  # Without a limit, a wrapper that names itself would be unwrapped forever.
+# At most this many wrappers are removed, because a ``__wrapped__`` attribute may refer to its own function.
+MAX_WRAPPERS = 100
 
 
 class FunctionOrigin(NamedTuple):
@@ -29,6 +33,7 @@ class FunctionOrigin(NamedTuple):
 
 
 def origin_of(function: Any) -> FunctionOrigin:
+    """Return the module and the name of a function. For a callable object, return those of its class."""
     while isinstance(function, partial):
         function = function.func
     named = function if hasattr(function, "__qualname__") else type(function)
@@ -72,6 +77,8 @@ class Definitions:
         origin = origin_of(inner)
         code = getattr(inner, "__code__", None)
         names = (origin, agent.metadata.get("name"), agent.capabilities)
+        # A different code object under the same name means that the function was defined again. Lambdas are exempt,
+        # because different lambdas can have the same name.
         if self._latest_code.get(origin, code) is not code and not origin.qualified_name.endswith("<lambda>"):
             for mailbox, (other_names, other_code) in self._definitions.items():
                 if other_names == names and other_code is not code and not mailbox.closed:

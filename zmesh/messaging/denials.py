@@ -1,4 +1,8 @@
-"""``Denials``: pauses, reports and resumes whatever the policy forbids this node to serve."""
+"""``Denials``: pauses, reports and resumes whatever the policy forbids this node to serve.
+
+For example, the mesh's policy may forbid this node to offer a capability, or to subscribe to a topic. The agent is not
+closed for that. Its service or subscription is *paused*: it gets no work until a later policy allows it.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,10 @@ Join = Callable[[], Awaitable[None]]
 
 
 def mark_denied(metadata: MutableMapping[str, str], name: str, reason: str) -> None:
-    """Record why an agent does not offer ``name``, or with "" that it does again.
+    """Record in an agent's metadata why the agent does not offer ``name``. An empty ``reason`` removes the record.
 
-    This is for a rule that callers cannot infer from the agent's capabilities: that of an actor's class, or of a token.
+    This is needed when callers cannot find the violated rule from the agent's capabilities, because the rule concerns
+    an actor's class or a token.
     """
     denial = f"{name}\n{reason}"
     if reason and metadata.get(DENIED_KEY) != denial:
@@ -34,9 +39,10 @@ def mark_denied(metadata: MutableMapping[str, str], name: str, reason: str) -> N
 class Denials:
     """Compares what the agents of this node serve with what the policy allows. Used on the event loop's thread.
 
-    A forbidden part gets no work, because callers and publishers pass it over. It is a problem in ``zmesh doctor``
-    until it is allowed again or closed. That is derived from the agents' records and memberships, so it is the same
-    for every kind of agent, whether the agent or the policy came first.
+    A forbidden service or subscription gets no work, because callers and publishers skip it. ``zmesh doctor`` shows it
+    as a problem until it is allowed again or closed. The list of problems is computed from the agents' records and
+    group memberships. It therefore covers every kind of agent, and does not depend on whether the agent or the policy
+    came first.
     """
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, memberships: Memberships) -> None:
@@ -65,7 +71,10 @@ class Denials:
             self.reconcile()
 
     def reconcile(self) -> None:
-        """Call this when the policy or an agent of this node has changed."""
+        """Join the subscriptions that are allowed now, and update the list of problems.
+
+        Call this when the policy or an agent of this node has changed.
+        """
         if self._access.policy is None and not self._pauses:
             return
         agents = self._registry.agents_of(self._runtime.node_id)
@@ -81,7 +90,7 @@ class Denials:
             self._pauses.begin(what, what, reason)
 
     def _denied(self) -> Iterator[tuple[str, str]]:
-        """Yield a description of each paused part, with the reason."""
+        """Yield (description, reason) for each service and subscription that the policy forbids."""
         access = self._access
         own = self._runtime.node_id
         for agent in self._registry.agents_of(own).values():
@@ -101,7 +110,10 @@ class Denials:
 
 
 def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:
-    """For a caller that has found no worker: the rule that a paused one lacks, or "" if none is paused."""
+    """Explain why the policy forbids a worker to offer ``name``. Returns "" if no such worker is known.
+
+    The explanation is for a caller that has found no worker.
+    """
     if runtime.access.enforced is None:
         return ""
     for _, node_id in registry.table.index.offering(name):

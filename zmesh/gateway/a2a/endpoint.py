@@ -1,7 +1,10 @@
 """The routes of A2A 1.0: each function of the mesh is an A2A agent at ``/a2a/NAME/``.
 
-``card`` serves the agent card, and ``receive`` the JSON-RPC methods. The gateway stores nothing. A durable function
-answers with a task, which is a job (``tasks.py``), and any other function with a message.
+A2A (Agent2Agent) is a protocol by which AI agents call each other with JSON-RPC over HTTP. ``card`` serves the *agent
+card*, the JSON document that describes an agent to its clients. ``receive`` serves the JSON-RPC methods.
+
+The gateway stores nothing. A durable function answers with an A2A *task*, which is backed by a job (``tasks.py``). Any
+other function answers with a message.
 """
 
 from __future__ import annotations
@@ -60,7 +63,8 @@ from zmesh.gateway.services.functions import (
 PROTOCOL: Final = "1.0"
 # A2A has no field for a timeout, so this one applies to all functions that are not durable.
 CALL_TIMEOUT_S: Final = 600.0
-CARD_MAX_AGE_S: Final = 10  # how long a client may keep a card
+# A client may cache a card for this long.
+CARD_MAX_AGE_S: Final = 10
 TEXT = "text/plain"
 DATA = "application/json"
 FILE = "application/octet-stream"
@@ -68,7 +72,7 @@ CONTENT_TYPES: Final = (
     "",
     DATA,
     "application/a2a+json",
-    "application/x-www-form-urlencoded",  # the default of ``curl -d``
+    "application/x-www-form-urlencoded",  # ``curl -d`` sends this type by default.
 )
 SENDS: Final = ("SendMessage", "SendStreamingMessage")
 METHODS: Final = (*SENDS, "GetTask", "CancelTask", "SubscribeToTask", "ListTasks", "GetExtendedAgentCard")
@@ -160,7 +164,7 @@ def _usage(info: FunctionInfo) -> str:
 def _public_url(request: Request) -> str:
     """The gateway's address as the client knows it. Behind a proxy, it comes from the proxy's headers.
 
-    Anybody can send these headers, but changes only the card that they get themselves: no shared cache may keep it.
+    A client can forge these headers, but that changes only its own card, because shared caches may not store cards.
     """
     headers = request.headers
     scope = request.scope

@@ -1,4 +1,9 @@
-"""The requests and errors of A2A 1.0 in JSON-RPC, and how the parts of its messages become a function's values."""
+"""The requests and errors of A2A 1.0 in JSON-RPC, and how the parts of its messages become a function's values.
+
+In the Agent2Agent protocol (A2A), a message is a list of *parts*, each of which is text, JSON data or a file. A
+function takes named arguments, so the parts are matched to its parameters by their JSON schemas. For ``def
+search(query: str)``, both ``{"text": "cats"}`` and ``{"data": {"query": "cats"}}`` mean ``search(query="cats")``.
+"""
 
 from __future__ import annotations
 
@@ -388,7 +393,8 @@ def may_return_file(info: FunctionInfo) -> bool:
 
 def part_of(value: bytes, *, is_bytes: bool = False) -> Json:
     """A function's result, which is valid JSON, as a part."""
-    if value == b"null":  # some clients take the data null for a part without content
+    # Send null as text, because some clients treat ``"data": null`` as a part without content.
+    if value == b"null":
         return {"text": "null", "mediaType": "application/json"}
     if value.startswith(b'"'):
         text = decode_json(msgspec.json.Decoder(str).decode, value)

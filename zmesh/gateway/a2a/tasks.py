@@ -1,4 +1,8 @@
-"""Jobs as tasks of A2A. All that a task has is in its job, so any gateway can continue it."""
+"""Presents zmesh jobs as *tasks*, the long-running operations of the Agent2Agent protocol (A2A).
+
+All state of a task is stored in its job, so a client can continue the task at any gateway. A2A calls a conversation a
+*context*, and a task's result an *artifact*.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,8 @@ CONTEXT: Final = "a2a.context"
 BYTES: Final = "a2a.bytes"
 # ListTasks filters and sorts only this many of a token's newest jobs of a function.
 MAX_SEARCHED: Final = 1000
-# The same message can start this many tasks in turn. After that, its retries are no longer recognized.
+# Sending the same message again starts a new task once the client has answered or cancelled the previous one. After
+# this many such tasks, retries of the message are no longer recognized as duplicates.
 MAX_REUSES: Final = 20
 # A page of ListTasks ends once its results have this size.
 PAGE_BYTES: Final = 4 * MIB
@@ -48,7 +53,8 @@ STATES: Final = {
     JobState.QUEUED: "TASK_STATE_SUBMITTED",
     JobState.RUNNING: "TASK_STATE_WORKING",
     JobState.ASKING: "TASK_STATE_INPUT_REQUIRED",
-    JobState.BLOCKED: "TASK_STATE_WORKING",  # it continues when an operator or a deploy has resolved it
+    # A blocked job continues when an operator or a deploy has resolved the cause.
+    JobState.BLOCKED: "TASK_STATE_WORKING",
     JobState.DONE: "TASK_STATE_COMPLETED",
     JobState.FAILED: "TASK_STATE_FAILED",
     JobState.CANCELLED: "TASK_STATE_CANCELED",
@@ -69,13 +75,15 @@ NUMBERED_STATES: Final = (
 _FILTERS: Final[dict[str | int, str]] = {
     **dict(enumerate(NUMBERED_STATES)),
     **{name: name for name in NUMBERED_STATES},
-    "UNRECOGNIZED": ANY_STATE,  # how the official JavaScript client writes a status that was left out
+    # The official JavaScript client sends this value for a status that was left out.
+    "UNRECOGNIZED": ANY_STATE,
 }
 
 
 class TaskParams(A2AParams, frozen=True):
     id: Annotated[str, msgspec.Meta(min_length=1)]
-    history_length: Annotated[int, msgspec.Meta(ge=0)] = 0  # a job keeps no messages
+    # This is accepted but ignored, because a job stores no messages.
+    history_length: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class TaskFilter(A2AParams, frozen=True):
@@ -85,7 +93,8 @@ class TaskFilter(A2AParams, frozen=True):
     status: str | int = ANY_STATE
     status_timestamp_after: Annotated[datetime, msgspec.Meta(tz=True)] = datetime.fromtimestamp(0, UTC)
     page_size: Annotated[int, msgspec.Meta(ge=1, le=100)] = 50
-    page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""  # the ``_sort_key`` of the last task
+    # The token is the ``_sort_key`` of the last task on the previous page.
+    page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""
     history_length: Annotated[int, msgspec.Meta(ge=0)] = 0
     include_artifacts: bool = False
 
@@ -133,7 +142,8 @@ class FunctionTasks:
                     return JobTask(job, job.found, is_repeated=True)
         except InvalidArguments as error:
             raise with_schema(error, info.arguments) from None
-        # However quick the job is, its stream has the same events.
+        # Begin with the initial status, even if the job has already advanced, so that its stream always has the same
+        # events.
         return JobTask(job, JobStatus(id=job.id, tags=tags, changed_ms=job.found.created_ms))
 
     async def answer(self, message: ClientMessage) -> JobTask:
@@ -201,7 +211,11 @@ class JobTask:
     """One task, while a request follows it."""
 
     def __init__(self, job: ClientJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
-        """``status`` is the first that the client gets. ``answered`` is the question that it has just answered."""
+        """Follow a job, beginning with ``status``.
+
+        ``answered`` is the id of a question that the client has just answered. ``is_repeated`` means that the client
+        has retried the message that started the job.
+        """
         self._job = job
         self._status = status
         self._answered = answered

@@ -63,7 +63,8 @@ PAGE_FILES: Final = (
     "page.css",
     "icon.svg",
 )
-MONITORING_FILES: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
+# These files are a dashboard for Grafana, and alert rules for Prometheus.
+MONITORING_FILES: Final = ("grafana.json", "alerts.yml")
 FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE_FILES, *MONITORING_FILES)}
 # Nothing is loaded from other sites, and no text can become a script or a style.
 CONTENT_SECURITY_POLICY: Final = (
@@ -73,7 +74,7 @@ CONTENT_SECURITY_POLICY: Final = (
 
 
 async def page(request: Request) -> Response:
-    """Return a file of the page. It has no data, which requires a token."""
+    """Serve a static file of the dashboard. These files contain no data of the mesh, so they need no token."""
     headers = {
         "Content-Security-Policy": CONTENT_SECURITY_POLICY,
         "Referrer-Policy": "no-referrer",
@@ -153,7 +154,8 @@ async def audit(request: Request, params: CountParams) -> Response:
     """The last entries of this machine's audit log, newest first."""
     _check_operator(request)
     network = gateway_of(request).network
-    files = Keystore(network.config.home, network.info().mesh).audit()  # the home directory may have other meshes
+    # Name the mesh, because the home directory may contain others.
+    files = Keystore(network.config.home, network.info().mesh).audit()
     return json_response((await asyncio.to_thread(files.last, params.count))[::-1])
 
 
@@ -166,7 +168,8 @@ async def leaders(request: Request, _: NoParams) -> Response:
         strong = await network.state.strong_status()
     except UsageError:
         strong = None
-    has_store = strong is None or bool(strong.voters)  # asking for holders would create a store
+    # Ask for the holders only if a store exists, because asking would create one.
+    has_store = strong is None or bool(strong.voters)
     holders = await network.coordinator.holders() if has_store else []
     return json_response(Leaders(strong, holders, await network.state.strong_usage()))
 
@@ -191,7 +194,8 @@ def _check_operator(request: Request) -> None:
 # -- topics ------------------------------------------------------------------------------------------------------------
 
 TOPICS_TIMEOUT_S: Final = 2.0
-# A tail sends at most this many messages per interval, which is more than a person can read.
+# A tail is the dashboard's live view of a topic. It sends at most this many messages per interval, which is more than a
+# person can read.
 TAIL_MESSAGES: Final = 50
 TAIL_INTERVAL_S: Final = 0.2
 
@@ -280,7 +284,8 @@ async def _tail_events(request: Request, params: TailParams) -> Events:
 async def metrics(request: Request) -> Response:
     """The metrics for Prometheus."""
     caller_of(request).check(Act.READ, "metrics")
-    from zmesh.gateway.metrics import counted_jobs, exposition  # needs an extra
+    # The import is deferred, because it needs the optional package prometheus_client.
+    from zmesh.gateway.metrics import counted_jobs, exposition
 
     network = gateway_of(request).network
     data, media_type = exposition(network, request.headers.get("accept", ""), await counted_jobs(network))

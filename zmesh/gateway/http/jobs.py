@@ -177,7 +177,8 @@ async def cancel_jobs(request: Request, params: BulkParams) -> Response:
 async def _change_all(request: Request, action: BulkAction, params: BulkParams) -> Response:
     if params.function is not None:
         caller_of(request).check("ask", params.function)  # Refuse before reading the body.
-    if (await read_body(request)).strip() not in (b"", b"{}"):  # ignoring a filter would change too many jobs
+    # Refuse a body. If it contained filters, ignoring them would change too many jobs.
+    if (await read_body(request)).strip() not in (b"", b"{}"):
         raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
     jobs = _jobs(request)
     counts = await jobs.change_all(action, params.function, dry_run=params.dry_run, **params.filters())

@@ -17,7 +17,7 @@ from zmesh import FunctionInfo
 from zmesh.frontend.schemas import DEFINITIONS
 
 _COMPONENTS: Final = "#/components/schemas/"
-# The values of these keywords are schemas, and lists of schemas.
+# The value of a keyword in the first tuple is a schema. The value of one in the second is a list of schemas.
 _WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
 _WITH_SCHEMAS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
 # Each function gets these parameters of the general operation ``request``, because most calls need them.
@@ -25,7 +25,10 @@ _COMMON_PARAMS: Final = ("timeout_s", "idempotent")
 
 
 def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
-    """Add operations to the description of the gateway. OpenAPI prefers their paths to ``/v1/request/{to}``."""
+    """Add an operation for each function to ``description``, the gateway's OpenAPI document.
+
+    A concrete path such as ``/v1/request/add`` takes precedence over the template ``/v1/request/{to}`` in OpenAPI.
+    """
     general = description["paths"]["/v1/request/{to}"]["post"]
     params = [each for each in general["parameters"] if each["name"] in _COMMON_PARAMS]
     schemas = _Schemas(description["components"]["schemas"])
@@ -35,7 +38,8 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
         if _folded(name) in names or name == "call":
             name += f"_{zlib.crc32(info.name.encode()):08x}"
         names.add(_folded(name))
-        with contextlib.suppress(RecursionError):  # the schema comes from another agent, and may be too deep
+        # The schema comes from another agent. If it is nested too deeply, skip the function.
+        with contextlib.suppress(RecursionError):
             operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
             description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
                 "post": operation | {"parameters": params}
@@ -175,7 +179,8 @@ def _identifier(title: str) -> str:
 
 def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
     """Rewrite the constructs that generators refuse into equivalent ones."""
-    if schema.get("items") is False:  # ``maxItems`` says the same
+    # ``items: false`` forbids further items, which ``maxItems`` already does.
+    if schema.get("items") is False:
         del schema["items"]
     if schema.get("type") == "array" and not schema.get("prefixItems"):
         schema.pop("prefixItems", None)

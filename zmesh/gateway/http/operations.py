@@ -1,4 +1,8 @@
-"""Defines the operations of the HTTP API, with their routes and parameters, and describes them in OpenAPI."""
+"""Defines the operations of the HTTP API, with their routes and parameters, and describes them in OpenAPI.
+
+An *operation* is one HTTP method on one path. Decorating a handler with ``@operation`` adds it to ``OPERATIONS``, from
+which both the routes and the OpenAPI document are built.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,8 @@ def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
 
 def _valid_values(schema: Mapping[str, Any], components: Mapping[str, Any]) -> str:
     """The valid values of a parameter, in words."""
-    if "anyOf" in schema:  # an optional type
+    # For an optional parameter, describe the type that is not null.
+    if "anyOf" in schema:
         schema = next(each for each in schema["anyOf"] if each.get("type") != "null")
     if "$ref" in schema:
         schema = components[schema["$ref"].rpartition("/")[2]]
@@ -81,8 +86,10 @@ class Operation(msgspec.Struct, frozen=True):
     answer: Any
     handler: Handler
     status: int = 200
-    has_body: bool = False  # whether the request has a payload
-    takes_json: bool = False  # whether it has one JSON value instead
+    # If this is true, the request's body is a payload of arbitrary bytes.
+    has_body: bool = False
+    # If this is true, the request's body is one JSON value.
+    takes_json: bool = False
 
     def route(self) -> Route:
         """The Starlette route."""
@@ -134,7 +141,8 @@ def openapi_document(operations: Iterable[Operation]) -> dict[str, Any]:
         paths.setdefault(path, {})[each.method.lower()] = _describe_operation(each, path, schema_of, components)
     for kind in types:
         if isinstance(kind, type) and issubclass(kind, QueryParams | Payload):
-            components.pop(kind.__name__, None)  # already included in the operations
+            # These classes are already described within the operations.
+            components.pop(kind.__name__, None)
     return {
         "openapi": "3.1.0",
         "info": {"title": "zmesh", "version": __version__},
@@ -193,7 +201,8 @@ def _describe_operation(
 def _content(answer: Any, schema_of: Mapping[Any, Any]) -> object:
     if answer is Payload:
         return _PAYLOAD
-    if isinstance(answer, Mapping):  # OpenAPI 3.1 cannot describe events, so an extension has the types of their data
+    # OpenAPI 3.1 cannot describe server-sent events, so the extension ``x-events`` lists the types of their data.
+    if isinstance(answer, Mapping):
         events = {name: schema_of[each] for name, each in answer.items()}
         return {"text/event-stream": {"schema": {"type": "string"}, "x-events": events}}
     return {"application/json": {"schema": schema_of[answer]}}

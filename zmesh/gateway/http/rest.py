@@ -66,7 +66,8 @@ from zmesh.serialization.encoding import Mismatch, is_json
 from zmesh.topics.backend import SubscribeOptions, publish_options
 
 Seconds = Annotated[float, Meta(gt=0)]
-BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload
+# An upload fails if no data arrives for this long.
+BODY_IDLE_TIMEOUT_S: Final = 30.0
 
 
 class NoParams(QueryParams, frozen=True):
@@ -81,8 +82,8 @@ def json_response(value: object, status: int = 200) -> Response:
 def payload_response(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
     """Respond with bytes, and the media type that fits them: a JSON object or list, plain text, or bytes.
 
-    Raises ``Overloaded``, because the caller may read them slowly, and ``Unauthenticated`` if its token has ended
-    meanwhile.
+    The payload counts against the gateway's memory limit, because the caller may read it slowly. Raises ``Overloaded``
+    if there is no room, and ``Unauthenticated`` if the caller's token is no longer valid.
     """
     caller_of(request).check_valid()
     body: PayloadReservation = request.scope["state"]["body"]
@@ -264,7 +265,8 @@ async def request(request: Request, params: RequestParams) -> Response:
     caller = caller_of(request)
     agent = await gateway_of(request).agent_of(caller)
     timeout_s = params.timeout_s or network.config.request_timeout_s
-    await node_of(network).initial_sync.wait_for_reload(to, timeout_s)  # the response's form depends on the worker
+    # Wait for a worker that is being reloaded, because the form of the response depends on what it serves.
+    await node_of(network).initial_sync.wait_for_reload(to, timeout_s)
     payload = for_request(network, to, payload)
     name = function_at(network, to)
     if name is not None and is_json(payload):
@@ -398,7 +400,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
     from_node: str | None
     group: str | None
     key: str
-    retained: bool  # whether it was published before the listener joined
+    # This is true if the message was published before the listener joined.
+    retained: bool
     payload: str
     encoding: Literal["utf-8", "base64"]
     format: Annotated[Format, Meta(description="how the publisher has encoded the payload")] = "bytes"
@@ -447,7 +450,7 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
     feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), pool, sorts_by_priority=True)
 
     def add(message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
-        # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.
+        # With ``newest``, the handler waits until its message is sent, so that the next message is the latest one.
         return feed.buffer.add(message, waits=params.newest and message.group is not None)
 
     options = SubscribeOptions(group, params.queue, params.newest, params.last_values, params.durable, last=params.last)
@@ -581,7 +584,8 @@ def _condition(request: Request, params: StrongParams) -> int | None:
         return 0
     if wanted is None:
         raise UsageError(f"If-None-Match must be * (the key must not exist yet), not {unwanted!r:.80}")
-    revision = wanted.strip().removeprefix("W/").strip('"')  # proxies that compress responses add the W/
+    # Proxies that compress responses add the prefix W/ to an ETag.
+    revision = wanted.strip().removeprefix("W/").strip('"')
     if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
         raise UsageError(f"If-Match must be the ETag that the key was read with, not {wanted!r:.80}")
     return int(revision)

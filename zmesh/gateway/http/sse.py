@@ -78,7 +78,8 @@ class EventResponse(StreamingResponse):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            with contextlib.suppress(ClientDisconnect, OSError):  # servers report a lost client with either error
+            # ASGI servers report a lost client with either of these errors.
+            with contextlib.suppress(ClientDisconnect, OSError):
                 await while_connected(Request(scope, receive), self.stream_response(send))
         finally:
             await self._parts.aclose()
@@ -124,7 +125,8 @@ def reconnect_later(error: NetworkError) -> Response:
 async def json_lines_stream(request: Request, events: Events) -> Response:
     """Like ``event_stream``, but only the data of each event, as JSON Lines. An error before the first one is raised.
 
-    A later error is the last line. Then the connection is cut, because an item could look like that line.
+    A later error is sent as the last line. The response is then left unfinished, because the client could not otherwise
+    tell that line from an ordinary item.
     """
     source = _Source(events)
     try:
@@ -170,7 +172,8 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
     try:
         end_if_refused()
         yield "", " zmesh"
-        while request.method != "HEAD":  # a HEAD response has no content, and the connection waits for its end
+        # A HEAD response has no content, so it must end at once, or it would block the connection.
+        while request.method != "HEAD":
             waiting: set[asyncio.Future[Any]] = {source.next_event, gateway.closing, refused}
             done, _ = await asyncio.wait(waiting, timeout=KEEPALIVE_S, return_when=asyncio.FIRST_COMPLETED)
             # If the token is no longer valid, this check sets ``authorized.refusal``.
@@ -212,7 +215,8 @@ async def _encode_lines(events: Events) -> AsyncGenerator[bytes]:
             if name not in ("", "end"):
                 yield _line(data)
     if name != "end":
-        raise ClientDisconnect  # ``EventResponse`` then leaves the response unfinished
+        # This makes ``EventResponse`` leave the response unfinished, which tells the client that it has failed.
+        raise ClientDisconnect
 
 
 def event(name: str, data: object) -> bytes:
@@ -223,7 +227,7 @@ def event(name: str, data: object) -> bytes:
 
 
 def _line(data: object) -> bytes:
-    """JSON in one line, also for clients that end lines where Python's ``splitlines`` does."""
+    """Encode data as one line of JSON. Unicode line separators are escaped, since some clients split lines there."""
     line = msgspec.json.encode(data)
     if not line.isascii():
         for end in "\x85\u2028\u2029":

@@ -2,6 +2,9 @@
 
 Messages wait while the assistant is disconnected. If the connection breaks while it reads messages, they are delivered
 again.
+
+The assistant calls the tools through the Model Context Protocol (MCP). ``Assistant`` implements them, and
+``AssistantInbox`` holds the messages until the assistant fetches them with the tool ``read``.
 """
 
 from __future__ import annotations
@@ -72,13 +75,16 @@ FIRST_ID = 1_000_000_000
 IDS = 1_000_000_000
 MAX_WAIT_S: Final = 600.0
 MAX_MESSAGES: Final = 20  # One call of the tool ``read`` returns at most this many new messages.
-MAX_REPEATED: Final = 200  # While every answer is late, at most this many earlier messages are kept for repeating.
+# If several ``read`` calls in a row are answered late, at most this many of their messages are repeated.
+MAX_REPEATED: Final = 200
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 MAX_LISTED: Final = 200
 MAX_HELD: Final = 1000  # Beyond this many unread direct messages, further ones are refused. Durable ones are exempt.
-MAX_HELD_BYTES: Final = 256 * 1024  # Those messages also hold credit, which the node's other agents need too.
-CLIENT_TIMEOUT_S: Final = 1.0  # Every client waits this long. A later answer may come after its timeout.
+# The size of those messages is limited too, because they hold flow control credit that the node's other agents need.
+MAX_HELD_BYTES: Final = 256 * 1024
+# Every MCP client waits at least this long for a tool. A later answer counts as late: the client may have given up.
+CLIENT_TIMEOUT_S: Final = 1.0
 REPEATED: Final = (
     "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
     "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"

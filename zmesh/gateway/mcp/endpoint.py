@@ -49,7 +49,8 @@ from zmesh.gateway.services.gateway import Gateway
 # This header only distinguishes the requests of programs that share a token.
 SESSION: Final = "mcp-session-id"
 WRONG_HEADER: Final = -32020
-DEFAULT_VERSION: Final = WITH_BATCHES[0]  # the version of a request whose header names none
+# A request without a version header is assumed to use this version.
+DEFAULT_VERSION: Final = WITH_BATCHES[0]
 
 # A request is identified by its token's name, its session and its id.
 Key = tuple[str, str, object]
@@ -111,7 +112,8 @@ class PendingResponses:
         self._assistant = assistant
         self._version = version
         self._requests = received.requests
-        self._outgoing: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()  # None: a request has ended
+        # The queue has notifications and responses. None marks the end of one request.
+        self._outgoing: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()
         for error in received.errors:
             self._outgoing.put_nowait(error)
         self.tasks = [assistant.tasks.spawn(self._serve(message)) for message in received.requests]
@@ -145,7 +147,8 @@ class PendingResponses:
     async def responses(self, caller: Caller) -> list[dict[str, object]]:
         """Wait for the responses, without notifications. Raises ``Unauthenticated``."""
         await asyncio.wait(self.tasks)
-        caller.check_valid()  # After a renewal, the assistant outlasts this request's secret.
+        # Check this request's own token. The assistant stays valid after a token's renewal, but the old secret may not.
+        caller.check_valid()
         self._are_responses_sent = True
         outgoing = [self._outgoing.get_nowait() for _ in range(self._outgoing.qsize())]
         return [each for each in outgoing if each is not None and "method" not in each]
@@ -254,7 +257,8 @@ async def notify(request: Request) -> Response:
 
 
 def _to_response(responses: list[dict[str, object]], version: str, *, is_batch: bool) -> Response:
-    if not responses:  # all requests were cancelled
+    # There are no responses if all requests were cancelled.
+    if not responses:
         return Response(status_code=202) if is_batch else json_response({})
     error = responses[0].get("error")
     is_unknown = version == CURRENT and isinstance(error, dict) and error["code"] == UNKNOWN_METHOD
@@ -271,7 +275,8 @@ def _check_headers(request: Request, message: Message, version: str) -> None:
     for header, value in expected.items():
         if _decoded(request.headers.get(header, "")) != value:
             raise RpcError(WRONG_HEADER, f"the header {header} does not match the message in the request body")
-        if version != CURRENT:  # nobody knows which other headers that version has
+        # For an unknown version, check only the version header, because its other headers are not known.
+        if version != CURRENT:
             break
     check(message, version)
 

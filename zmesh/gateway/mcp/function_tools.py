@@ -1,4 +1,8 @@
-"""Functions as tools of an AI assistant: their names and schemas in MCP, and what a call gives to the assistant."""
+"""Offers the mesh's functions as tools to AI assistants, through the Model Context Protocol (MCP).
+
+A client selects functions by names or patterns, such as ``summarize,shop.*``. This module gives each selected function
+a tool name and schemas, calls it, and words its errors so that a model can act on them.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,8 @@ def matches(name: str, pattern: str) -> bool:
 def _tool_name(name: str, taken: Collection[str]) -> str:
     """A valid tool name for a function.
 
-    It depends on no other function, so that a name never changes its meaning during a conversation.
+    The name does not depend on which other functions exist, so it keeps its meaning throughout a conversation. A name
+    that is invalid, too long or ``taken`` gets a checksum as a suffix.
     """
     allowed = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
     if allowed == name and len(name) <= MAX_NAME_CHARS and name not in taken:
@@ -84,7 +89,8 @@ def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
     if info.stream:
         result = {"type": "array", "items": result}
     text = info.description or f"Call the function {info.name}."
-    if info.durable:  # a task ends with the result, and a client without tasks gets the id
+    # A client that supports MCP tasks gets ``result`` when the job ends. Any other client gets the job's id in ``job``.
+    if info.durable:
         result = {"type": "object", "properties": {"result": result, "job": {"type": "string"}}}
         text = f"{text}\n\n{STARTS_JOB}"
     elif _is_wrapped(info):

@@ -1,4 +1,7 @@
-"""Jobs for AI assistants: as tasks of MCP for clients that have this extension, and by the tool ``job`` for all.
+"""Lets AI assistants start and follow jobs through the Model Context Protocol (MCP).
+
+Every client can use the tool ``job``. A client that supports MCP's task extension also sees each job as a *task*, which
+it polls. When the job asks a question, that client gets a *form* to show to its user.
 
 ``zmesh mcp`` imports this module before the library is loaded, so states are compared as strings.
 """
@@ -248,14 +251,17 @@ async def _detailed(job: ClientJob) -> Json:
 async def _result_of(job: ClientJob) -> ToolResult:
     try:
         fields = {"result": compact_json(await job.result_json())}
-    except HandlerFailed as error:  # the result has no JSON
+    # The result cannot be represented as JSON.
+    except HandlerFailed as error:
         return ToolResult([str(error)], is_error=True)
     return ToolResult([as_text(fields)], fields)
 
 
 def _request_key(status: JobStatus) -> str:
     """The key of the open question. Clients answer each key once, so a question that is asked again gets a new one."""
-    number = status.question_number or len(status.complaint)  # workers of earlier versions do not count
+    # Workers of earlier versions do not number their questions. The length of the complaint about the last answer is
+    # used instead.
+    number = status.question_number or len(status.complaint)
     return f"{status.question_id}.{number}"
 
 
@@ -286,7 +292,8 @@ async def _update(job: ClientJob, responses: Raw) -> None:
         await job.cancel()
     elif action == "accept":
         value = _filled_in(content if is_object(content) else EMPTY_OBJECT, linked(status.schema or {}))
-        with contextlib.suppress(WrongJobState):  # somebody else was quicker
+        # Another client may have answered the question first.
+        with contextlib.suppress(WrongJobState):
             await _answer(job, value, status.question_id)
     elif action != "cancel":
         raise UsageError("a response to an input request must have an action: accept, decline or cancel")

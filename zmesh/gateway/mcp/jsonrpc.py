@@ -72,7 +72,8 @@ _DECODED_PARAMS: Final = ("_meta", "name", "notifications", "protocolVersion", "
 _RAW_PARAMS: Final = ("arguments", "inputResponses")
 
 Id = str | int | float
-Message = dict[str, Any]  # a request or a notification of the assistant
+# A message is a decoded request or notification from the assistant.
+Message = dict[str, Any]
 # This callback sends a notification to the assistant.
 Notify = Callable[[dict[str, object]], None]
 # This callback reports progress, as a growing number and a description.
@@ -83,16 +84,19 @@ class ToolRequest(msgspec.Struct, frozen=True, eq=False):
     """One call of a tool."""
 
     name: str
-    arguments: Raw  # a JSON object
-    message: Message  # the JSON-RPC request
+    # The arguments are a JSON object that is still encoded.
+    arguments: Raw
+    # The call came in this JSON-RPC request.
+    message: Message
     progress: Progress
     trace_headers: dict[str, str]
-    # The call began at this time on the loop's clock. In a batch, the time is minus infinity, so that no tool waits and
-    # delays the other responses.
+    # The call began at this time on the loop's clock. In a batch, the time is minus infinity, so the answer always
+    # counts as late (see ``AssistantInbox``): the batch's other requests may delay it.
     began: float
     # The client gets the functions that match these names and patterns as tools.
     functions: Sequence[str] = ()
-    takes_tasks: bool = False  # whether the answer may be a task
+    # If this is true, the client accepts an MCP task in place of a result.
+    takes_tasks: bool = False
 
 
 class ToolResult(msgspec.Struct, frozen=True):
@@ -146,8 +150,10 @@ class ParsedMessages(msgspec.Struct, frozen=True):
 
     is_batch: bool
     requests: list[Message] = []
-    cancelled: list[Id] = []  # the requests that the assistant has cancelled
-    errors: list[dict[str, object]] = []  # the responses to the invalid parts of a batch
+    # The assistant has cancelled the requests with these ids.
+    cancelled: list[Id] = []
+    # Each invalid part of a batch has an error response here.
+    errors: list[dict[str, object]] = []
 
 
 def read(data: bytes, version: str = "") -> ParsedMessages:
@@ -370,7 +376,8 @@ async def _call(
 
     name = params.get("name")
     arguments = params.get("arguments", EMPTY_OBJECT)
-    if is_null(arguments) or (is_array(arguments) and not items_of(arguments, 1)):  # PHP writes [] for {}
+    # Accept null or an empty array for no arguments. PHP encodes an empty object as [].
+    if is_null(arguments) or (is_array(arguments) and not items_of(arguments, 1)):
         arguments = EMPTY_OBJECT
     if not isinstance(name, str) or not is_object(arguments):
         raise RpcError(INVALID_PARAMS, "a call must have a tool name and an object of arguments")

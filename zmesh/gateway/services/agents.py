@@ -1,4 +1,4 @@
-"""Agents for clients: registering one, and sending to others, with the checks of the client's rights."""
+"""Registers agents for gateway clients and sends their messages, after checking each client's rights."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 SEND: Final = "send to"
 EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
-KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
+# Policies treat the value of this metadata key as a capability, so a client needs the right to offer it.
+KEYED: Final = "keyed"
 
 
 async def register_agent(
@@ -43,9 +44,9 @@ async def register_agent(
 ) -> Agent:
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
-    Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
-    permission to offer it, and the id must be free in the whole mesh, and not only on this node. Only a replaceable
-    agent gives way, while its client is unreachable.
+    The agent with an id gets all messages for that id, including durable ones that are already waiting. So choosing an
+    id needs the permission to offer it, and the id must be free in the whole mesh. The exception is an agent that was
+    registered as replaceable: while its client is unreachable, a new agent may take its id.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -55,7 +56,8 @@ async def register_agent(
         rights.check(OFFER, str(agent_id))
         holder = rights.network.registry.agent(agent_id)
         if holder is not None and UNREACHABLE_KEY in holder.metadata:
-            if holder.node_id == rights.network.node_id:  # Another node closes its own when it sees the new agent.
+            # If the old agent is on another node, that node closes it when it sees the new one.
+            if holder.node_id == rights.network.node_id:
                 await rights.network.unregister_agent(agent_id)
         elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
             raise AgentExists(

@@ -3,6 +3,8 @@
 Arguments are passed on unchanged, because the function validates them itself. A client must not learn the names of
 functions that it may not call, so lists and the suggestions in errors are filtered here. ``zmesh mcp`` imports this
 module before the library is loaded.
+
+``ask`` is the policy's name for the right to call a function.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ def hidden_functions(rights: ClientRights) -> set[str]:
 
 
 async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
-    """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
+    """Like ``registry.watch()``, but without the functions that the client may not call.
+
+    When the client's rights change, the affected agents are reported as added or removed.
+    """
     registry = rights.network.registry
     kinds = zmesh.RegistryEventKind
     # The client has been told of these agents. Each entry has a node and an agent id.
@@ -113,7 +118,8 @@ def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
     if isinstance(to, int):
         return _served_by(network.registry.agent(to))
     try:
-        first, _, _ = network.registry.capable(to.name)[0]  # ``agents`` would scan all agents, for each request
+        # Use ``capable``, because ``agents`` would scan all agents for each request.
+        first, _, _ = network.registry.capable(to.name)[0]
     except UnknownAgent:
         return None
     return to.name if _served_by(network.registry.agent(first)) == to.name else None
@@ -201,7 +207,8 @@ def name_function(network: AgentNetwork, to: int | Capability, error: RequestTim
 
 def describe_timeout(what: str, error: RequestTimeout, timeout_s: float | None) -> str:
     """Name the function and the caller's timeout, not the agent and the time that was left for it."""
-    if error.waited_s is None or error.agent_id is None:  # the error has its own explanation
+    # An error without these details already has an explanation of its own.
+    if error.waited_s is None or error.agent_id is None:
         return f"{what}: {error}"
     limit_s = timeout_s or error.waited_s
     return f"{what} timed out after {round(limit_s, 3) or limit_s:g} s"
@@ -229,8 +236,12 @@ def _served(rights: ClientRights) -> set[str]:
 
 
 def suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str:
-    """The nearest of the names that the caller may ask, or else the first ones."""
-    import difflib  # only errors need it
+    """Return the end of an error message that suggests similar names, or else lists the first few names.
+
+    Only names that the client may call are shown.
+    """
+    # The import is deferred, because only errors need it.
+    import difflib
 
     known = {each.casefold(): each for each in sorted(names) if each != name and rights.may(ASK, each)}
     if close := difflib.get_close_matches(name[:200].casefold(), known, n=3):
@@ -250,10 +261,12 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
 
     # The error has a name such as UnknownAgent. It is ExpectedError if the function lists it in ``raises``.
     error: str
-    text: str  # the message for people
+    # The text explains the error to people.
+    text: str
     # The path locates an invalid argument, as in order.items[2].count.
     path: str | None = None
-    error_type: str | None = None  # the class of the exception that a function or a handler has raised, or StoreFull
+    # This names the class of the exception that a function or a handler has raised, or is "StoreFull".
+    error_type: str | None = None
 
 
 def problem_of(error: NetworkError) -> Problem:

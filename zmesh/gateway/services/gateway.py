@@ -48,7 +48,8 @@ class Gateway:
         self.load = LoadLimiter(limits)
         self.burst_pool = BurstPool()
         self.sampler = MeshSampler(network)
-        self.session_counts: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
+        # Maps an agent's id to the number of WebSocket sessions that use the agent.
+        self.session_counts: Counter[int] = Counter()
         # This maps a token's name to its caller and sender agent. The shared agent has the name "".
         self._senders: dict[str, tuple[Caller, Agent]] = {}
         self._registering = asyncio.Lock()
@@ -75,7 +76,8 @@ class Gateway:
 
     async def agent_of(self, caller: Caller) -> Agent:
         """The agent that sends for a caller. Receivers see the token's name in its metadata. Raises ``NotJoined``."""
-        async with self._registering:  # simultaneous requests share the agent
+        # The lock keeps simultaneous requests from each registering an agent.
+        async with self._registering:
             name = caller.name if caller.name in self._senders or len(self._senders) < MAX_SENDER_AGENTS else ""
             if name in self._senders:
                 owner, agent = self._senders[name]
@@ -123,7 +125,8 @@ class Gateway:
         on_close()
         if self._senders.get(caller.name) == (caller, agent):
             del self._senders[caller.name]
-        with contextlib.suppress(NetworkError):  # the network was left, or the agent is already closed
+        # The node may have left the mesh, or the agent may be closed already.
+        with contextlib.suppress(NetworkError):
             await agent.close()
 
     def release(self, agent: Agent) -> None:
@@ -136,6 +139,7 @@ class Gateway:
         """Close the agents of all callers, because the gateway stops."""
         if self._check_timer is not None:
             self._check_timer.cancel()
+        # Close the validator only if the cached property has created it.
         if "_tokens" in vars(self):
             self._tokens.close()
         callers = self._callers

@@ -245,6 +245,8 @@ class ClientJobs:
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
+        # An operator may see a status without ``ask``. Check the rights on which this access relies: ``ask`` alone is
+        # enough only for the client's own job.
         needs_ask = is_use or not self._is_operator() or (is_own and self.rights.may(ASK, status.function))
         if needs_ask:
             self.rights.check(ASK, status.function)

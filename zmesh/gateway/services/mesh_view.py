@@ -53,16 +53,24 @@ WITHHELD: Final = "details are only shown to tokens with the 'administer' permis
 class NodeRates(Struct, frozen=True, kw_only=True):
     """The rates and the present load of a node."""
 
-    sent: float  # messages, requests and answers per second
-    handled: float  # messages handed to its agents, per second
+    # The node sends this many messages, requests and answers per second.
+    sent: float
+    # The node hands this many messages per second to its agents.
+    handled: float
     bytes_sent: float
     bytes_received: float
-    lost: float  # lost messages per second
-    failed: float  # handlers that raised, and requests without an answer, per second
-    waiting: int  # messages in mailboxes, and running handlers
-    unacknowledged: int  # messages from here that have not arrived
-    request_ms: float  # the median duration of its requests; 0 if there were none
-    delay_ms: float  # the longest delay of its event loop
+    # The node loses this many messages per second.
+    lost: float
+    # This many handlers raise an error, or requests time out, per second.
+    failed: float
+    # This counts the messages in mailboxes, plus the running handlers.
+    waiting: int
+    # This many messages from the node have not been acknowledged.
+    unacknowledged: int
+    # The node's requests have this median duration, which is 0 if there were none.
+    request_ms: float
+    # The node's event loop was delayed by at most this time.
+    delay_ms: float
 
 
 class LiveNode(Struct, frozen=True):
@@ -72,22 +80,30 @@ class LiveNode(Struct, frozen=True):
     rates: NodeRates | None
     # The problems are None if the node was not asked, is silent for no known reason, or runs an earlier version.
     problems: list[Incident] | None = None
-    is_unanswered: bool = False  # it was asked, and has not answered for some seconds
+    # This is true if the node was asked, and has not answered for ``UNANSWERED_S``.
+    is_unanswered: bool = False
 
 
 class LiveAgent(Struct, frozen=True):
     """An agent with its load; None if its node does not report it."""
 
     info: AgentNode
-    handled: float | None  # messages per second
-    waiting: int | None  # messages that wait for it or are being handled
-    breaker: str  # "open" while this node skips the agent because it fails too often
-    failures: int | None = None  # handlers that raised and requests that timed out in it, since it was registered
-    failed: float | None = None  # failures per second
+    # The agent gets this many messages per second.
+    handled: float | None
+    # This many messages wait for the agent, or are being handled.
+    waiting: int | None
+    # The circuit breaker is "open" while this node skips the agent because it fails too often.
+    breaker: str
+    # This counts the agent's handler errors and timed-out requests since it was registered.
+    failures: int | None = None
+    # The agent has this many failures per second.
+    failed: float | None = None
     # These are the latest distinct errors, newest first. Each has its time in ms, and its message.
     errors: list[tuple[int, str]] = []
-    is_failing: bool = False  # its node has the problem ``agent_failing`` for it
-    is_builtin: bool = False  # zmesh has registered it for itself
+    # This is true while the agent's node reports the problem ``agent_failing`` for it.
+    is_failing: bool = False
+    # This is true for an agent that zmesh has registered for its own use.
+    is_builtin: bool = False
 
 
 class LiveMesh(Struct, frozen=True, kw_only=True):
@@ -97,11 +113,14 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     node_id: str
     mesh: str
     version: str
-    status: MeshStatus  # whether nodes are cut off
+    # The status says whether nodes are unreachable.
+    status: MeshStatus
     nodes: list[LiveNode]
-    agents: list[LiveAgent]  # the first 1,000
+    # Only the first ``MAX_AGENTS`` agents are listed.
+    agents: list[LiveAgent]
     agent_count: int
-    traffic: list[tuple[str, str, float]]  # sender, receiver, and messages per second
+    # Each entry is (sending node, receiving node, messages per second).
+    traffic: list[tuple[str, str, float]]
     # Each function whose jobs cannot continue has an entry. The list is None if the store has not answered.
     jobs_without_worker: list[Incident] | None = None
     # This maps each function to the nodes that serve it, including agents beyond the first 1,000.
@@ -147,7 +166,8 @@ class MeshSampler:
         self._samples: dict[str, _Sample] = {}
         self._earlier: dict[str, _Sample] = {}
         self._asked_at: dict[str, float] = {}
-        self._silent_since: dict[str, float] = {}  # nodes that have not answered the last request
+        # Maps each node that has not answered the last request to the time of its first unanswered one.
+        self._silent_since: dict[str, float] = {}
         self._sampling: asyncio.Task[LiveMesh] | None = None
         self._sampled_at = 0.0
         self._counting: asyncio.Task[None] | None = None
@@ -182,7 +202,8 @@ class MeshSampler:
             self._sampling = asyncio.create_task(self._sample_mesh())
             self._sampled_at = now
         sampling = self._sampling
-        await asyncio.wait((sampling,))  # if one watcher leaves, this continues for the others
+        # Unlike a plain await, ``wait`` does not cancel the shared task when one watcher leaves.
+        await asyncio.wait((sampling,))
         return sampling.result()
 
     async def _sample_mesh(self) -> LiveMesh:
@@ -212,7 +233,10 @@ class MeshSampler:
         )
 
     def _next_turn(self, present: list[str]) -> list[str]:
-        """This node, and those that have waited longest. A node that has just missed its turn is asked again first."""
+        """Choose the nodes to ask now: this node, and those that were asked longest ago.
+
+        A node that has only just failed to answer is asked again first.
+        """
         now = monotonic()
         own = self._network.node_id
         self._asked_at = {name: self._asked_at.get(name, -inf) for name in present if name != own}
@@ -265,7 +289,8 @@ class MeshSampler:
         began = monotonic()
         try:
             activity = await self._network.activity(node_id, NODE_TIMEOUT_S)
-        except UsageError:  # the node runs an earlier version
+        # The node runs an earlier version, which cannot report its activity.
+        except UsageError:
             return None
         except NetworkError:
             self._silent_since.setdefault(node_id, began)

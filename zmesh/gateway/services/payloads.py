@@ -1,6 +1,10 @@
-"""Marks a client's MessagePack arguments, so that a function treats their classes and fields as it does for JSON.
+"""Adapts payloads between gateway clients and Python code in the mesh.
 
-In the other direction, it packs the text with which a client answers a call from Python.
+MessagePack from a Python caller can name classes, which the receiving function then builds. A gateway client must not
+choose classes. So its MessagePack arguments get a *mark* (``wire.as_declared_only``), which makes the function use only
+the classes and fields that its signature declares, as it does for JSON. The mark applies to the reply too.
+
+In the other direction, a client may answer a call from Python with text. ``pack_text`` converts that to MessagePack.
 """
 
 from __future__ import annotations
@@ -21,7 +25,10 @@ if TYPE_CHECKING:
 
 
 def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> bytes:
-    """The payload to send. A destination that is not known yet may turn out to be a function."""
+    """Return a request's payload, marked unless it is JSON or goes to an agent that is not a function.
+
+    The payload for an unknown destination is marked too, because that destination may turn out to be a function.
+    """
     if wire.is_json(payload.lstrip(DESCRIBE)):
         return payload
     try:
@@ -65,7 +72,8 @@ def _marked(payload: bytes) -> bytes:
     except msgspec.DecodeError:
         return payload
     except RecursionError:
-        pass  # the worker may have a higher limit
+        # Mark the payload anyway, because the worker may have a higher recursion limit, and decode it.
+        pass
     if wire.CLASS_MARK in arguments and arguments == payload:
         payload = arguments = wire.as_declared_only_array(payload)  # The value of a topic can be a list.
     return payload[: len(payload) - len(arguments)] + wire.as_declared_only(arguments)

@@ -1,4 +1,8 @@
-"""The capabilities and groups of a client's agent, kept consistent with the client's rights."""
+"""The capabilities and groups of a client's agent, kept consistent with the client's rights.
+
+A right is an *act* on a *target*, such as ``("offer", "resize")``. A client is *away* while it is disconnected, but may
+still return.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ OFFER: Final = "offer"
 
 
 class GroupPaused(HandledElsewhere):
-    """Fails the handler of a message that its sender waits for, so that a durable one is kept, and tried again."""
+    """Raised for a message of a paused group. The sender sees a failure, so a durable message is retried."""
 
     def __init__(self, group: str | None) -> None:
         super().__init__(f"the receiver is no longer allowed to subscribe to the group {group!r}")
@@ -33,9 +37,9 @@ class GroupPaused(HandledElsewhere):
 class ClientSubscriptions:
     """The capabilities and groups that a WebSocket client or an assistant has requested.
 
-    The client's agent has only those of them that are allowed now. They share a connection with things that are still
-    allowed, so one that is forbidden later does not end the connection. It is *paused*, and resumes by itself when it
-    is allowed again. ``reconcile`` does this at each change of the policy or the token.
+    The client's agent has only those that are allowed now. If one is forbidden later, the connection stays open,
+    because the others still use it. The forbidden capability or group is *paused*, and resumes by itself when it is
+    allowed again. ``reconcile`` does this at each change of the policy or the token.
     """
 
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
@@ -88,7 +92,7 @@ class ClientSubscriptions:
             metadata = {"token": self._rights.name}
             self.members[group] = await network.register_agent(agent_id, (), handler, metadata, concurrency=1)
         had_left = group in self._left
-        # Recorded first, because the agent is in the group even if the join is cancelled.
+        # Record the group before joining, because the agent is in the group even if the join is cancelled.
         self._groups[group] = replace(options, last=0)
         if options.newest:
             self._has_newest = True
@@ -186,6 +190,7 @@ class ClientSubscriptions:
         if offered != self._agent.capabilities:
             self._agent.capabilities = offered
         self._mark_denied()
+        # Look for a group that the agent has left but belongs in, or is still in but must leave.
         if any(self._belongs_in(group) == (group in self._left) for group in self._groups):
             self._tasks.spawn(self._sync_groups(), "joining and leaving the groups of a client")
 
@@ -215,7 +220,8 @@ class ClientSubscriptions:
                 try:
                     if group in self._groups:
                         await self._sync_group(group)
-                except NetworkError as error:  # the agent is closed, or its node may not hear the group
+                # Either the agent is closed, or the policy does not let its node receive the group.
+                except NetworkError as error:
                     if group in self._groups:
                         self._left.add(group)
                         if isinstance(error, Refused):

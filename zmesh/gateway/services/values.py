@@ -1,4 +1,8 @@
-"""The encodings of the payloads that clients send, and of the messages and shared values that they get."""
+"""Determines and converts the encodings of the payloads that gateway clients send and receive.
+
+A payload is opaque bytes, JSON, or *packed*, which means MessagePack. Packed values from Python can contain forms that
+are specific to zmesh, such as the names of classes. This module covers both messages and the values of shared state.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ from zmesh.node.state_codec import readable_bytes
 from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, payload_as_json, write
 from zmesh.serialization.wire import CLASS_MARK, Decoded
 
-Format = Literal["bytes", "json", "packed"]  # This is an ``Encoding``. In HTTP, "encoding" already means base64 or not.
+# A format is the name of an ``Encoding``. The HTTP API already uses the word "encoding" for UTF-8 or base64.
+Format = Literal["bytes", "json", "packed"]
 
 MAX_VALUE_BYTES: Final = 1024 * 1024  # Converting a larger payload would block the node's event loop for too long.
 MEDIA_TYPES: Final[dict[str, Format]] = {
@@ -62,7 +67,11 @@ def value_fields(message: AgentMessage) -> dict[str, object]:
 
 
 def value_to_store(payload: bytes, encoding: Encoding) -> bytes:
-    """The bytes for a key: JSON, unless that would change it, as for a typed key. Raises ``InvalidArguments``."""
+    """Return the bytes to store in shared state for a client's value. Raises ``InvalidArguments``.
+
+    As with a typed key in Python, the value is stored as JSON if that preserves it exactly. Otherwise it is stored as
+    MessagePack, after the prefix ``PACKED_MARK``. Opaque bytes are stored unchanged.
+    """
     if encoding is Encoding.BYTES:
         return payload
     try:
@@ -77,7 +86,11 @@ def value_to_store(payload: bytes, encoding: Encoding) -> bytes:
 
 
 def value_to_send(data: bytes, *, reads_packed: bool) -> tuple[bytes, Encoding]:
-    """The bytes of a key for a client, and their likely encoding. Other programs may have used ``zmesh.pack``."""
+    """Convert a stored value for a client. Returns the bytes and their likely encoding.
+
+    The encoding is a guess, because other programs may have stored the result of ``zmesh.pack`` without a prefix.
+    ``reads_packed`` says whether the client accepts MessagePack.
+    """
     if reads_packed and data.startswith(PACKED_MARK) and _is_plain(data[len(PACKED_MARK) :]):
         return data[len(PACKED_MARK) :], Encoding.PACKED
     data = readable_bytes(data)

@@ -1,4 +1,8 @@
-"""Passes messages and calls of the mesh on to a WebSocket client, and returns its answers."""
+"""Passes messages and calls of the mesh on to a WebSocket client, and returns its answers.
+
+An *op* is one message of the WebSocket protocol (``messages.py``). A *conflating* subscription is one with ``newest``,
+which skips messages that a newer one has superseded.
+"""
 
 from __future__ import annotations
 
@@ -57,13 +61,16 @@ class WorkTable:
 
     def finish(self, number: int) -> None:
         work = self._works.pop(number)
-        work.ended.cancel()  # a handler that was cancelled while it awaited the answer has done so already
-        if work.ended.cancelled():  # the requester has given up
+        # This has no effect if the client has answered, or if the handler was cancelled while it awaited the answer.
+        work.ended.cancel()
+        # The requester has given up, so tell the client to stop.
+        if work.ended.cancelled():
             self._buffer.emit(op.CancelOp(number))
 
     def end(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
         work = self._works.get(ended.id)
-        if work is None:  # the requester may have given up
+        # The work is gone if the requester has given up.
+        if work is None:
             return
         answer = None
         if isinstance(ended, op.AnswerOp):
@@ -182,7 +189,8 @@ class ClientReceiver:
     ) -> None:
         self.agent: Agent | None = None  # A client that only sends has none.
         self.subscriptions: ClientSubscriptions | None = None
-        self.wants_details = False  # see ``HelloOp.details``
+        # The client sets this with ``HelloOp.details``.
+        self.wants_details = False
         self._caller = caller
         self._buffer = buffer
         self._tasks = tasks
@@ -206,7 +214,8 @@ class ClientReceiver:
 
     async def join(self, request: op.JoinOp) -> Reply:
         act = act_to_join(request.queue)
-        if not self._caller.may(act, request.group):  # a client that is refused needs no agent
+        # Refuse the client first, so that no agent is registered in vain.
+        if not self._caller.may(act, request.group):
             self._caller.decide(act, request.group)
         await self.register_agent()
         subscriptions = cast("ClientSubscriptions", self.subscriptions)

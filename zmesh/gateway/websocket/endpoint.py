@@ -65,12 +65,18 @@ MAX_AWAY_BYTES: Final = 1024 * MIB
 CHECK_S: Final = 5.0
 
 # The gateway closes a connection with one of these codes.
-CLOSE_RESTART: Final = 1012  # the node has left the mesh, and may return
-CLOSE_WRONG: Final = 4400  # the client violated the protocol
-CLOSE_TOKEN: Final = 4401  # its token is invalid, expired or revoked
-CLOSE_ELSEWHERE: Final = 4409  # the session continues over another connection
-CLOSE_SLOW: Final = 4408  # the client does not read
-CLOSE_FULL: Final = 4429  # there are too many clients
+# The node has left the mesh, and may return.
+CLOSE_RESTART: Final = 1012
+# The client has violated the protocol.
+CLOSE_WRONG: Final = 4400
+# The client's token is invalid, expired or revoked.
+CLOSE_TOKEN: Final = 4401
+# The session continues over another connection.
+CLOSE_ELSEWHERE: Final = 4409
+# The client does not read what it is sent.
+CLOSE_SLOW: Final = 4408
+# The gateway has too many clients.
+CLOSE_FULL: Final = 4429
 
 
 class ConnectionClosing(Exception):
@@ -113,7 +119,8 @@ class SessionTable:
         self._network = gateway.network
         self._gateway = gateway
         self._sessions: dict[str, SessionEntry] = {}
-        self._away: dict[str, SessionEntry] = {}  # sessions without a connection, the longest waiting first
+        # These sessions have no connection. The one that has waited longest comes first.
+        self._away: dict[str, SessionEntry] = {}
         self._published = PublishedOpCache()
         self._endings: set[asyncio.Task[None]] = set()
         self._check_timer: asyncio.TimerHandle | None = None
@@ -265,7 +272,8 @@ class WebSocketConnection:
         self._send = send
         self._reading: asyncio.Task[None] | None = None
         self._closing: ConnectionClosing | None = None
-        self._is_final = False  # whether the session ends with this connection
+        # If this is true, the session ends with this connection.
+        self._is_final = False
 
     def close_soon(self, closing: ConnectionClosing) -> None:
         """Close this connection, and send the client the reason."""
@@ -282,10 +290,12 @@ class WebSocketConnection:
                 await self._serve(entry, is_resumed=is_resumed)
         except ConnectionClosing as closing:
             self._closing = closing
-        except OSError:  # the client has disconnected
+        # The client has disconnected.
+        except OSError:
             return
         if self._closing is not None:
-            with suppress(TimeoutError, OSError):  # a client that does not read gets no reason
+            # Do not wait long to send the reason, because the client may not be reading.
+            with suppress(TimeoutError, OSError):
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
                     await self._send_bye(self._closing)
 
@@ -338,7 +348,8 @@ class WebSocketConnection:
             await self._send(self.codec.message([self.codec.encode(welcome)]))
             session.buffer.connect(self._send, session.caller.is_valid)
             self._reading = asyncio.ensure_future(self._read(session))
-            if self._closing is None:  # it may have been closed during the welcome
+            # The connection may have been closed while the welcome was being sent.
+            if self._closing is None:
                 await asyncio.wait((self._reading,))
         finally:
             stop_listening()
@@ -388,7 +399,8 @@ class WebSocketEndpoint:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         connection = HTTPConnection(scope)
         sessions: SessionTable = connection.app.state.sessions
-        await receive()  # websocket.connect
+        # The first ASGI event is always ``websocket.connect``.
+        await receive()
         subprotocol = next((name for name in scope["subprotocols"] if name in CODECS), None)
         codec = CODECS[subprotocol or JSON_PROTOCOL]
         token = connection.headers.get("authorization", "").partition(" ")[2].strip()

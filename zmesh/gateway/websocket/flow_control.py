@@ -3,6 +3,8 @@
 A ``ResumeBuffer`` stores the ops for a client until it has acknowledged them, across several connections.
 ``EventBacklog`` has the published messages that wait for room in it.
 ``StreamWindow`` and ``ClientWork`` delay the items of streams until their readers have used the earlier ones.
+
+An *op* is one message of the WebSocket protocol, and a *line* is an encoded op (``messages.py``).
 """
 
 from __future__ import annotations
@@ -54,7 +56,8 @@ class ResumeBuffer:
         self._waiters: list[asyncio.Future[None]] = []
         self._sender: _Sender | None = None
         self._is_closed = False
-        self.size = 0  # the total length of the waiting and sent ops
+        # The waiting and sent ops have this total length.
+        self.size = 0
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
@@ -66,7 +69,8 @@ class ResumeBuffer:
         Raises ``UsageError``.
         """
         self.acknowledge(received)
-        self._sender = None  # the old connection must not take any more ops
+        # The old connection must not take any more ops.
+        self._sender = None
         self._waiting.extendleft(reversed(self._sent))
         self._sent.clear()
         self._uncounted.clear()
@@ -97,7 +101,8 @@ class ResumeBuffer:
                 if lines := self._take():
                     await sender.send(self.codec.message(lines))
         except (OSError, RuntimeError):
-            pass  # the connection broke or was closed; its reader will notice
+            # The connection broke or was closed. The task that reads from it handles that.
+            pass
         finally:
             sender.is_busy = False
             sender.flushing = None
@@ -327,7 +332,8 @@ class ClientWork:
         """With ``packs_text``, the requester reads MessagePack, so the client's text must be converted."""
         self.message = message
         self.packs_text = packs_text
-        self.encoding = Encoding.BYTES  # the answer's encoding
+        # The client's answer has this encoding.
+        self.encoding = Encoding.BYTES
         self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()
         self._size = 0

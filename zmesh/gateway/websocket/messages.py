@@ -35,7 +35,8 @@ VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 # A subscription with ``newest`` gets one message at a time, so that message may be larger. A raw 720p image fits.
 MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES
-Line: TypeAlias = str | bytes  # an encoded op
+# A line is one encoded op.
+Line: TypeAlias = str | bytes
 JSON_PROTOCOL: Final = "zmesh-v1"
 MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
 
@@ -138,12 +139,17 @@ class WelcomeOp(_Op):
 
     version: int
     session: str  # The session's id is a secret.
-    resumed: bool  # whether a previous session continues
-    received: int  # the number of messages received from the client in this session
-    node: str  # the name of the gateway's node
-    agent: str  # the id of the client's agent; empty if it has none
+    # This is true if a previous session continues.
+    resumed: bool
+    # The gateway has received this many messages from the client in this session.
+    received: int
+    # The gateway runs on the node with this name.
+    node: str
+    # The client's agent has this id, which is empty if there is no agent.
+    agent: str
     limits: SessionLimits
-    expires_in_s: float  # the remaining lifetime of the token
+    # The client's token stays valid for this long.
+    expires_in_s: float
 
 
 class ByeOp(_Op):
@@ -238,7 +244,8 @@ class CancelOp(_Op):
     id: int
 
 
-HANDLER_OPS: Final = (AnswerOp, ItemOp, EndOp, ProgressOp, DoneOp, ErrorOp)  # ops that handlers send
+# A client sends these ops when it handles a message, so their ids are those that the gateway has chosen.
+HANDLER_OPS: Final = (AnswerOp, ItemOp, EndOp, ProgressOp, DoneOp, ErrorOp)
 
 
 # -- requests of a client ----------------------------------------------------------------------------------------------
@@ -248,7 +255,8 @@ class ToAgentOp(_FromClient):
     """Base of the messages to an agent."""
 
     id: int
-    to: str | int  # an agent's id, or a capability
+    # The destination is an agent's id, or a capability.
+    to: str | int
     text: str | None = None
     data: bytes | None = None
     # By default, agents are chosen in turn, and a function's call goes to a free worker.
@@ -426,13 +434,15 @@ class MessageOp(_WithValue):
     id: int
     from_agent: str
     node: str
-    kind: str  # "message", "request" or "stream"
+    # The kind is "message", "request" or "stream".
+    kind: str
     text: str | None = None
     data: bytes | None = None
     # The group is set if the message reached the client as a member of a queue group.
     group: str | None = None
     key: str = ""
-    timeout_s: float | None = None  # how long the requester will wait
+    # The requester will wait this long.
+    timeout_s: float | None = None
     # A resumed stream skips this many items, which the requester already has.
     offset: int = 0
     # The function's name is set if the message calls a function that the client serves.
@@ -479,8 +489,10 @@ class ValueOp(_Op):
     text: str | None = None
     data: bytes | None = None
     seen: dict[str, int] | None = None
-    other: dict[str, Any] | None = None  # the key's other contents, by kind: {"counter": 3}
-    details: dict[str, object] | None = None  # see ``KeyState.details``
+    # This has the key's other contents by their kind, such as {"counter": 3}.
+    other: dict[str, Any] | None = None
+    # ``KeyState.details`` describes these fields.
+    details: dict[str, object] | None = None
 
 
 class KeyListOp(_Op, tag="keys"):
@@ -625,7 +637,8 @@ class MsgpackCodec:
 
     def decode(self, line: Line) -> FromClient:
         try:
-            return self._decode(cast("bytes", line))  # ``split`` returns bytes
+            # This codec's ``split`` always yields bytes.
+            return self._decode(cast("bytes", line))
         except RecursionError:
             raise msgspec.DecodeError(f"the WebSocket message is {TOO_DEEP}") from None
         except UnicodeError as error:

@@ -1,4 +1,8 @@
-"""The ops that a WebSocket client starts: the tasks that run them, and the messages that they send to the mesh."""
+"""The ops that a WebSocket client starts: the tasks that run them, and the messages that they send to the mesh.
+
+An *op* is one message of the WebSocket protocol (``messages.py``), such as ``request`` or ``publish``. A *watch* is an
+op that stays open until the client cancels it.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,8 @@ from zmesh.topics.backend import publish_options
 MAX_OPEN: Final = 256
 _WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
 
-Reply: TypeAlias = Struct | None  # None: the operation has already sent its answer
+# A reply of None means that the operation has already sent its answer.
+Reply: TypeAlias = Struct | None
 Perform: TypeAlias = Callable[[Any], Awaitable[Reply]]
 
 
@@ -35,7 +40,8 @@ class OpenOps:
     """Runs each op that has an answer as a task, under the client's id, and sends that answer or the error."""
 
     def __init__(self, caller: Caller, buffer: ResumeBuffer, background: Tasks) -> None:
-        self.watches: set[int] = set()  # the ids of the ops that last until they are cancelled
+        # The open watches have these ids.
+        self.watches: set[int] = set()
         self._caller = caller
         self._buffer = buffer
         self._background = background
@@ -60,7 +66,7 @@ class OpenOps:
         if is_watch:
             self.watches.add(number)
         try:
-            # A watch waits with the session for a new token.
+            # A watch does not end when the token expires. Like its session, it waits for a new token.
             with AuthorizedRequest(self._caller, needs_token=not is_watch):
                 reply = await perform(request)
         except NetworkError as error:
@@ -93,7 +99,8 @@ class OpenOps:
         self._buffer.put(line)
 
     def cancel(self, cancel: op.CancelOp) -> None:
-        task = self._tasks.pop(cancel.id, None)  # a task that has not started cannot remove itself
+        # Remove the task here, because one that is cancelled before it starts never runs its ``finally`` block.
+        task = self._tasks.pop(cancel.id, None)
         if task is not None:
             task.cancel()
 
@@ -111,7 +118,8 @@ class ClientSender:
 
     def __init__(self, gateway: Gateway, caller: Caller, agent: Agent, buffer: ResumeBuffer, open_ops: OpenOps) -> None:
         self.agent = agent
-        self.is_outdated = False  # whether the agent has the name of an earlier token
+        # This is true if the client has changed its token, and ``agent`` still belongs to the earlier one.
+        self.is_outdated = False
         self._is_own = False
         self._gateway = gateway
         self._caller = caller
@@ -192,7 +200,8 @@ class ClientSender:
 
     def taken(self, taken: op.TakenOp) -> None:
         window = self._windows.get(taken.id)
-        if window is not None:  # the stream may have ended meanwhile
+        # The stream may have ended meanwhile.
+        if window is not None:
             window.taken(taken.count)
 
     def _destination(self, request: op.ToAgentOp) -> int | Capability:

@@ -1,7 +1,8 @@
 """The session of a WebSocket client: its token, its reconnections, and the dispatch of its ops.
 
-A session does not depend on WebSockets. It puts the ops for the client into a ``ResumeBuffer`` (``flow_control.py``),
-which sends them over the current connection (``endpoint.py``).
+An *op* is one message of the protocol (``messages.py``). A session can outlast several connections. It puts the ops for
+the client into a ``ResumeBuffer`` (``flow_control.py``), which sends them over the current connection
+(``endpoint.py``).
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ class ClientSession:
         # These count the client's ops that have arrived, and those that the gateway has acknowledged.
         self.received = 0
         self._acknowledged = 0
-        self._needs_filtering = False  # whether rights have changed since the client last resumed
+        # This is true if the client's rights have changed since it last resumed.
+        self._needs_filtering = False
         self._state = ClientState(caller)
         self._open_ops = OpenOps(caller, self.buffer, gateway.tasks)
         self._sender = ClientSender(gateway, caller, sender, self.buffer, self._open_ops)
@@ -177,7 +179,9 @@ class ClientSession:
         try:
             for line in self.codec.split(received):
                 self._receive(line)
-                if self.is_overflowing:  # a message can have millions of ops, each of which gets a longer error
+                # Stop early, because one message can have millions of invalid ops, each of which gets an error longer
+                # than itself.
+                if self.is_overflowing:
                     break
         except msgspec.DecodeError as error:
             raise UsageError(str(error)) from None
@@ -192,7 +196,8 @@ class ClientSession:
     def _receive(self, line: Line) -> None:
         try:
             request = self.codec.decode(line)
-        except msgspec.DecodeError as error:  # includes ValidationError
+        # This also catches ``ValidationError``, which is a subclass.
+        except msgspec.DecodeError as error:
             self.received += 1
             self.buffer.emit(op.ErrorOp("UsageError", f"{error}: {line[:80]!r}", _id_of(line)))
             return
@@ -261,7 +266,8 @@ class ClientSession:
 
     async def _put(self, request: op.PutOp) -> Reply:
         data = check_content(request.text, request.data)
-        # A write replaces the earlier ones of the same agent, which only a client that has chosen its id expects.
+        # A write in an agent's name replaces that agent's earlier writes. Only a client that has chosen its agent's id
+        # expects that, so other clients write without an agent.
         agent = self.receiver.agent
         agent_id = agent.agent_id if agent is not None and agent.is_lasting else 0
         written = await self._state.put(
@@ -293,7 +299,7 @@ def _id_of(line: Line) -> int | None:
             found = msgspec.msgpack.decode(line, type=_Numbered)
         elif fields := outline(line):
             found = msgspec.convert(fields, _Numbered)
-        else:  # it is too long for an outline
+        else:  # The line is too long for ``outline``.
             found = msgspec.json.decode(line, type=_Numbered)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
         return None

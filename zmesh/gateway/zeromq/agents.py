@@ -1,4 +1,8 @@
-"""``ZeromqAgent``: the agent that a ZeroMQ client has registered with ``zmesh.register``."""
+"""``ZeromqAgent``: the agent that a ZeroMQ client has registered with ``zmesh.register``.
+
+That request never finishes. Each message for the agent is sent to the client as a partial reply to it. If the client
+registers the agent as *replaceable*, another agent may take its id while the client is unreachable.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,9 @@ if TYPE_CHECKING:
     from zmesh.base.process.tasks import Tasks
     from zmesh.frontend.authorization import Caller
 
-HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
+# An idle agent sends a heartbeat at this interval. ZeroMQ hides a lost connection, so a client can detect one only when
+# the heartbeats stop.
+HEARTBEAT_S: Final = 1.0
 BATCH_BYTES: Final = 16 * 1024  # Messages are passed to ZeroMQ together, so that they share its system calls.
 
 
@@ -114,6 +120,7 @@ class ZeromqAgent:
         registry = self._network.registry
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
+        # The id was taken if an agent with this id is not marked as unreachable, or if no node has the id any more.
         are_marked = [UNREACHABLE_KEY in registry.agents_of(home)[agent_id].metadata for home in homes]
         return UNREACHABLE_KEY in self.agent.metadata and not (are_marked and all(are_marked))
 

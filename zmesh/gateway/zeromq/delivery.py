@@ -1,4 +1,9 @@
-"""Delivers the events of a subscription to a ZeroMQ client, and learns which of them the client has handled."""
+"""Delivers the events of a subscription to a ZeroMQ client, and learns which of them the client has handled.
+
+A client confirms events in one of two ways. With the option ``ack``, it sends ``zmesh.ack`` for them. Otherwise, it
+repeats its ``zmesh.subscribe`` request whenever it has received nothing for a second, which shows that it has read all
+earlier events.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,12 @@ if TYPE_CHECKING:
     from zmesh.frontend.authorization import Caller
     from zmesh.frontend.events import BurstPool
 
-# A subscriber should repeat its request after a second of silence. One that has never done so gets this long for it.
+# When the window is full, a subscriber that has never repeated its request gets this long to do so.
 REPEAT_TIMEOUT_S: Final = 5.0
-BUSY_TIMEOUT_S: Final = 30.0  # One that has done so gets this long, because it is probably busy.
-MIN_SILENCE_S: Final = 0.5  # An earlier repetition does not show that the subscriber repeats after a silence.
+# A subscriber that has repeated its request before gets this long, because it is probably only busy.
+BUSY_TIMEOUT_S: Final = 30.0
+# A repetition counts as a reaction to silence only if the subscription was quiet for at least this long.
+MIN_SILENCE_S: Final = 0.5
 WINDOW_GROWTH: Final = 4
 WINDOW_POLL_S: Final = 0.05
 
@@ -55,6 +62,7 @@ class ConfirmationWindow:
         self._used += 1
 
     def confirm(self) -> None:
+        """Empty the window, because the client has repeated its request. Grow it if it was full and read quickly."""
         now = self._clock()
         if MIN_SILENCE_S <= now - self._active_at < REPEAT_TIMEOUT_S:
             self._timeout_s = BUSY_TIMEOUT_S
@@ -65,7 +73,11 @@ class ConfirmationWindow:
 
 
 class ZeromqSubscription:
-    """One ``zmesh.subscribe``. With ``ack``, an event that its publisher tracks lasts until ``zmesh.ack``."""
+    """One ``zmesh.subscribe``.
+
+    With the option ``ack``, an event whose publisher tracks its outcome counts as handled only after the client's
+    ``zmesh.ack``.
+    """
 
     def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int], pool: BurstPool) -> None:
         self._caller = caller
@@ -103,7 +115,10 @@ class ZeromqSubscription:
             self._feed.set_away(is_away=is_away)
 
     def must_end(self) -> bool:
-        """Whether closing would pass the durable events of an unreachable client to others, and lose no plain one."""
+        """Whether to close the subscription, so that other members get the durable events of an unreachable client.
+
+        It stays open while it has buffered events that are not durable, because those would be lost.
+        """
         is_lossless = all(entry.message.is_durable for entry in self.buffer.entries.values())
         return self._feed.is_away and is_lossless and self._has_other_members()
 

@@ -1,4 +1,14 @@
-"""The frames of Majordomo in version 1 (rfc.zeromq.org/spec/7) and version 2 (/spec/18), and their bodies."""
+"""The frames of Majordomo in version 1 (rfc.zeromq.org/spec/7) and version 2 (/spec/18), and their bodies.
+
+Majordomo is ZeroMQ's protocol for calling named services. A client's request has these frames:
+
+- Version 1: ``[*envelope, "MDPC01", service, arguments, options]``
+- Version 2: ``[*envelope, "MDPC02", 0x01, service, arguments, options]``
+
+The last two frames are optional. The *envelope* is any frames before the protocol header, such as a request id, and is
+repeated in every reply. Only version 2 allows partial replies before the final one. A *lane* is a named series of
+writes that run in order, independently of other lanes (``session.py``).
+"""
 
 from __future__ import annotations
 
@@ -82,15 +92,16 @@ def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
     """Split a message after its protocol header. Without one, it counts as an empty request of version 1."""
     if frames[0] == CLIENT_2:
         return (CLIENT_2,), frames[1:]
-    envelope = 0
+    envelope_length = 0
     for count, frame in enumerate(frames[: MAX_ENVELOPE_FRAMES + 1], 1):
         if frame in (CLIENT_1, CLIENT_2, WORKER_1, WORKER_2):
             return tuple(frames[:count]), frames[count:]
         if len(frame) > MAX_NAME_BYTES:
             break
-        if not (frame or envelope):  # A REQ socket accepts only replies that have this delimiter.
-            envelope = count
-    return (*frames[:envelope], CLIENT_1), []
+        # Keep the frames up to the first empty one, because a REQ socket accepts only replies that have this delimiter.
+        if not (frame or envelope_length):
+            envelope_length = count
+    return (*frames[:envelope_length], CLIENT_1), []
 
 
 def parse_request(head: tuple[bytes, ...], frames: list[bytes]) -> MajordomoRequest:

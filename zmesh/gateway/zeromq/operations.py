@@ -71,12 +71,14 @@ SUBSCRIBE: Final = b"zmesh.subscribe"
 REGISTER: Final = b"zmesh.register"
 WATCH: Final = b"zmesh.watch"
 SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests never finish.
-# These requests of a connection, or of one of its lanes, run in order. They still run after it has closed.
+# These requests are the writes. They run in order within a connection, or within a lane (see ``MajordomoSession``).
+# They still run after the connection has closed.
 WRITES: Final = frozenset(
     {b"zmesh.publish", b"zmesh.send", b"zmesh.broadcast", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"}
     | {b"zmesh.clear_retained"}
 )
-# An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
+# An acknowledgement also runs after its connection has closed. It is not ordered with the writes, because a write may
+# be waiting for that very acknowledgement.
 SURVIVE_CLOSE: Final = WRITES | {ACK}
 MAX_ACK_IDS: Final = 10_000  # This limits how long one acknowledgement blocks the event loop.
 RECONNECT_S: Final = 10.0  # After the frontend's start, the workers and agents of its last run get this long to return.
@@ -307,7 +309,10 @@ class MajordomoOperations:
         return b"200" if is_offered and functions.may_node_ask(self._network, function) else b"404"
 
     async def _wait_for_reconnect(self, to: int | Capability, timeout_s: float | None) -> float | None:
-        """Let a call with a timeout wait for a program that has yet to notice a restart. Returns the time left."""
+        """Shortly after the gateway's start, wait for a destination whose ZeroMQ client may not have reconnected yet.
+
+        Only a call with a timeout waits. Returns what is left of that timeout.
+        """
         began = monotonic()
         if timeout_s is None or not 0 < timeout_s < inf or began >= self._reconnects_until:
             return timeout_s

@@ -1,4 +1,9 @@
-"""Serves the ZeroMQ frontend of a running node. ``serving_zeromq`` is the entry point."""
+"""Serves the ZeroMQ frontend of a running node. ``serving_zeromq`` is the entry point.
+
+The frontend lets programs that are not nodes use the mesh through a ZeroMQ socket. ``CurveRouter`` owns the socket,
+authenticates clients by their CURVE keys, and reports its events to ``ZeromqFrontend``. That class passes the messages
+of each connection to a ``MajordomoSession``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,9 @@ from zmesh.transport.curve_router import CurveConnection, CurveRouter
 
 logger = logging.getLogger("zmesh.gateway")
 
-WARNING_INTERVAL_S: Final = 10.0  # Anybody can try a key, so rejections must not flood the log.
+# These are the minimum intervals between warnings of one kind. Anybody can try a key, so rejections must not flood the
+# log.
+WARNING_INTERVAL_S: Final = 10.0
 RETRY_WARNING_INTERVAL_S: Final = 60.0  # A refused or ignored program keeps trying.
 HANDSHAKE_WARNING_INTERVAL_S: Final = 300.0  # A TCP health check also fails the handshake.
 
@@ -59,6 +66,7 @@ class ZeromqFrontend:
         self._next_warnings: dict[tuple[str, str], float] = {}
 
     def admit(self, key: bytes, address: str) -> None:
+        """Check a connecting client's key and the gateway's limits. Raises ``NetworkError`` to reject the client."""
         try:
             self.gateway.load.count(self.gateway.key_owner(key, address).name)
             if len(self._sessions) >= self._max_sessions:

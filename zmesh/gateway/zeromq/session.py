@@ -1,4 +1,13 @@
-"""``MajordomoSession``: the requests of one ZeroMQ connection."""
+"""``MajordomoSession``: the requests of one ZeroMQ connection.
+
+Clients use ZeroMQ's Majordomo protocol (``messages.py``). This module schedules their requests, and ``operations.py``
+performs them. It uses these terms:
+
+- A *write* is a request for one of the services in ``WRITES``, such as ``zmesh.send`` or ``zmesh.put``.
+- A *lane* is a series of writes that run in order, independently of other lanes. The client names the lanes.
+- A request uses one of the connection's *slots* from its start until its reply is sent.
+- A request is *abandoned* when the client has said, with ``zmesh.abandon``, that it no longer waits for the reply.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +72,9 @@ class WriteLane(Requests):
 class MajordomoSession:
     """One connection, which can make requests and be a worker.
 
-    The socket must always be drained, so it cannot slow down a client. Instead, requests wait in a bounded queue, and
-    count as running until their reply is sent. A client that does not read stalls only itself.
+    All connections share one socket, so the gateway cannot slow a client down by not reading from it. Instead, requests
+    wait in a bounded queue, and count as running until their reply is sent. A client that does not read its replies
+    therefore stalls only itself.
 
     Requests start in the order of their arrival. Each task performs one *batch*: a single request, or consecutive
     writes, or consecutive acknowledgements. So a burst of sends reaches the node in one tick of the event loop, and
@@ -86,7 +96,8 @@ class MajordomoSession:
         self._loop = asyncio.get_running_loop()
         self._queue: Requests = deque()
         self._running = 0
-        self._batches: dict[asyncio.Task[None], tuple[bytes, Requests]] = {}  # with the service of the first request
+        # Maps each task to the service of its batch's first request, and to the batch.
+        self._batches: dict[asyncio.Task[None], tuple[bytes, Requests]] = {}
         # A request joins the latest batch if that is unfinished, and the request is for one of these services.
         self._latest: Requests = deque()
         self._joinable: Collection[bytes] = ()
@@ -117,7 +128,8 @@ class MajordomoSession:
 
     def receive(self, frames: list[bytes]) -> None:
         """Handle a message of the client."""
-        if not self._is_reachable:  # Its agents must return first, because this may be a message from one of them.
+        # Mark the client as reachable first, because this message may be from one of its agents.
+        if not self._is_reachable:
             self.set_reachable(is_reachable=True)
         head, rest = messages.split_head(frames)
         if head[-1] in (messages.WORKER_1, messages.WORKER_2):
@@ -259,6 +271,7 @@ class MajordomoSession:
             self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
 
     def _cancel_abandoned(self) -> None:
+        """Drop the abandoned requests that are waiting, and cancel the running ones, except writes outside a lane."""
         self._remove_abandoned(self._queue)
         self._remove_abandoned(self._lane_queue)
         for task, (_, batch) in self._batches.items():
@@ -298,6 +311,10 @@ class MajordomoSession:
             await asyncio.wait(tasks)
 
     def _finish(self, task: asyncio.Task[None]) -> None:
+        """Release the requests that a finished task has left unanswered, because it was cancelled.
+
+        If only the first write of a lane was cancelled, the rest of the lane continues in a new task.
+        """
         service, cancelled = self._batches.pop(task)
         if isinstance(cancelled, WriteLane) and cancelled.is_first_cancelled and not self._gateway.closing.done():
             self._reply(cancelled, None)
@@ -347,7 +364,9 @@ class MajordomoSession:
         request = batch[0][0]
         size_bytes = request.size_bytes
         if frames and extra_bytes > 0:
-            self._send_replies()  # Starting further requests could extend this batch, and block the event loop.
+            # Do not call ``_flush`` here. It starts further requests, which could extend this batch and block the event
+            # loop.
+            self._send_replies()
             if not self._replies and self._connection.try_send(frames):
                 frames = None
             else:

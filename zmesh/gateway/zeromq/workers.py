@@ -1,4 +1,9 @@
-"""``WorkerEndpoint``: serves a Majordomo worker as a function of the mesh."""
+"""``WorkerEndpoint``: serves a Majordomo worker as a function of the mesh.
+
+Majordomo is ZeroMQ's protocol for named services, and the gateway plays its broker. A worker sends READY with a
+function's name. It then gets a REQUEST for each call, and answers with FINAL, which for a stream follows a PARTIAL for
+each item. Both sides send HEARTBEAT, and either can end the service with DISCONNECT.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,14 @@ if TYPE_CHECKING:
     from zmesh.transport.curve_router import CurveConnection
 
 HEARTBEAT_S: Final = 1.0
-MAX_MISSED_HEARTBEATS: Final = 10  # The ZeroMQ Guide's workers send one only every 2.5 to 5 s.
+# An idle worker is dropped after this many intervals of silence. The workers in the ZeroMQ Guide send a heartbeat only
+# every 2.5 to 5 s.
+MAX_MISSED_HEARTBEATS: Final = 10
 MAX_ABANDONED_HEARTBEATS: Final = 300  # This applies instead while a worker is busy with a call that nobody waits for.
-REFUSAL_DELAY_S: Final = 0.25  # A worker reconnects at once after DISCONNECT, so a refused one would spin.
-MAX_DECLARATION_BYTES: Final = 4 * MIB  # A larger one is not even parsed. The limit without whitespace is lower.
+# A refusal is delayed, because a worker reconnects at once after DISCONNECT, and would otherwise retry in a tight loop.
+REFUSAL_DELAY_S: Final = 0.25
+# A larger declaration of a function is not parsed. After parsing, a lower limit applies to its size without whitespace.
+MAX_DECLARATION_BYTES: Final = 4 * MIB
 MAX_UNREAD_BYTES: Final = 16 * MIB  # Majordomo has no flow control, so a call fails if its caller is this far behind.
 ITEM_OVERHEAD_BYTES: Final = 64
 MAX_ERROR_CHARS: Final = 4096
@@ -156,7 +165,10 @@ class WorkerEndpoint:
         self._send_heartbeat()
 
     def _send_heartbeat(self) -> None:
-        """Also detect a frozen or unreachable worker. One that is busy may be silent."""
+        """Send a heartbeat, or drop the worker if it has been silent for too long.
+
+        A busy worker may be unable to send heartbeats, so its silence does not count while callers are waiting for it.
+        """
         is_awaited = any(call.is_awaited for call in self._calls.values())
         if not (is_awaited or (self._calls and self._function is not None and self._function.has_waiting_calls)):
             self._missed_heartbeats += 1

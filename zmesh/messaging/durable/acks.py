@@ -1,6 +1,10 @@
 """What the inbox reports to senders: which messages are stored, missing, attempted or handled.
 
 ``DurableBatchAcks`` gathers the reports and sends them. ``WorkProgress`` decides what to report about work items.
+
+Reports refer to messages by their numbers in a *sequence*, the messages from one sender's journal to one agent at one
+priority. A message has *ended* when it needs no further attempt, for example because it was handled or has expired. A
+*work item* is a message that any of several agents may handle, so its sender keeps a copy until it has ended.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ from zmesh.messaging.runtime import NodeRuntime
 # Before a handler starts that may kill this process, wait up to this long for the sender to learn of the attempt.
 REPORT_TIMEOUT_S: Final = 1.0
 LETTERS_PER_ACK: Final = 48  # Even with the longest errors, this many reports take less than 1 MiB.
-OUTCOMES_S: Final = 0.002  # Outcomes may wait this long to share an ack, if more messages follow or the sender allows.
+# An outcome may be delayed this long, so that several outcomes share one ack. That is done only if more messages
+# follow, or if the sender has allowed it.
+OUTCOMES_S: Final = 0.002
 
 
 class DurableBatchAcks:
@@ -62,6 +68,7 @@ class DurableBatchAcks:
         self._loopback = loopback
         # Each journal id maps to the node that last used that journal.
         self.senders: dict[bytes, str] = {}
+        # Maps a sender's journal id to its open ack, which collects reports and has not been sent yet.
         self._open: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
         self._is_leaving = False
@@ -70,7 +77,7 @@ class DurableBatchAcks:
         self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
 
     def forget_senders(self, busy: Iterable[bytes]) -> None:
-        """Forget the nodes that the registry has forgotten, unless their journals are ``busy``."""
+        """Drop the senders that the registry no longer knows, except those whose journal ids are in ``busy``."""
         kept = {*busy, *self._open}
         self.senders = {key: node for key, node in self.senders.items() if key in kept or self._locator.is_known(node)}
 
@@ -114,7 +121,10 @@ class DurableBatchAcks:
         self._ack_for(key.journal_id, may_wait=self._may_defer_progress(key)).attempts.append(report)
 
     def _may_defer_progress(self, key: SequenceKey) -> bool:
-        """Only another node needs each report at once, in case this process crashes before it sends the next one."""
+        """Whether a progress report may be delayed, which requires that this node is the sender itself.
+
+        A sender on another node needs each report at once, because this process may crash before it sends the next one.
+        """
         return not self._is_leaving and self.senders.get(key.journal_id) == self._runtime.node_id
 
     def add_outcome(self, span: ReceivedSpan, outcome: str, error: str, producer_id: int, *, may_wait: bool) -> None:
@@ -214,7 +224,7 @@ async def _send_large(route: Route, payload: bytes) -> None:
 
 
 def _one_by_one(outcomes: list[DurableOutcome]) -> list[DurableOutcome]:
-    """An outcome for each message, as earlier versions need."""
+    """Split each outcome that covers several messages into one per message, for nodes of earlier versions."""
     return [
         replace(each, number=number, count=1)
         for each in outcomes
@@ -237,7 +247,8 @@ class WorkProgress:
 
     A dead letter counts as ended only once it is committed. Until then, the sender's copy is the only safe one.
 
-    On an ephemeral machine, this applies to all messages, and the sender must also have copied the dead letter.
+    On an ephemeral machine, whose disk may vanish, progress is reported for all messages, not only for work items.
+    There, a dead letter has ended only when the sender has also stored a copy of it.
     """
 
     def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks, *, is_ephemeral: bool) -> None:

@@ -1,7 +1,13 @@
-"""Converts between the two forms of a batch on the wire, and from both into the spans that the inbox stores.
+"""Converts batches of durable messages between their two wire forms, and into the spans that the inbox stores.
 
-A span travels as a unit, so neither side runs code for each of its messages. Nodes without ``supports_durable_spans``
-send and expect one record per message instead.
+A *span* is a run of consecutive messages that share one header, and one row of the journal. A batch has one of two
+forms:
+
+- ``batch.spans`` lists whole spans, so neither side has to run code for each message.
+- ``batch.messages`` lists one *record* per message. Nodes without ``supports_durable_spans`` use only this form.
+
+In both forms, an entry of ``batch.options`` applies from the list index ``at`` until the next entry. The ``after``
+field of a span or record is the number of the preceding message, by which the receiver detects a gap.
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ def size_of(batch: DurableBatch) -> int:
 
 
 def as_records(batch: DurableBatch) -> DurableBatch:
-    """A batch of spans in the form that every version accepts."""
+    """Convert a batch of spans into a batch with one record per message, which every version accepts."""
     records: list[DurableRecord] = []
     starts = []
     for span in batch.spans:
@@ -139,6 +145,7 @@ def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
         return True
     if span.message_type >= SEALED or span.origin:
         return False
+    # The span has several senders. It stays whole only if the policy refuses all of them, or none.
     refused = [
         may_send(span.from_node, each, span.to_agent, span.group, False) is False for each in dict.fromkeys(senders)
     ]
@@ -150,6 +157,7 @@ def _join_records(
 ) -> Iterator[tuple[StoredSpan, int]]:
     """Join the records of a batch into spans, with the same results as ``spans_of``."""
     span: StoredSpan | None = None
+    # These describe the span being built: its ``after`` number, its free bytes, its TTL and its latest sender.
     before = room = ttl_ms = sender = 0
     is_refused = False
     ids: list[str] = []
@@ -159,7 +167,8 @@ def _join_records(
         number = message.number
         after = message.after
         payload = message.payload
-        # A record joins the current span if it is the next one, fits, and has the same header and verdict.
+        # A record joins the current span if it has the next number, fits, has the same header, and gets the same
+        # decision from the policy.
         if (
             span is not None
             and at not in changes

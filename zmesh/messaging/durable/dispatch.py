@@ -57,7 +57,8 @@ class DispatchedSpan(Struct, eq=False):
     last: int  # The handler gets no message after this one.
     stored: StoredSpan
     attempt: int  # The first message is on this attempt.
-    counted: int  # Attempts have been counted up to this message.
+    # An attempt has already been counted for each message up to this number.
+    counted: int
     opened: list[bytes] | None = None  # Sealed messages have their decrypted payloads here.
     next: int = 0  # All messages before this one have been handled.
     reported: int = 0  # ``next`` had this value when the state machine was last told.
@@ -72,7 +73,11 @@ class DispatchedSpan(Struct, eq=False):
         self.next = self.reported = self.span.first
 
     def messages(self, origin: Origin, delivery_id: int, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
-        """Yield the messages, as long as the handler returns from each at once. The others are delivered later."""
+        """Yield the span's messages, for as long as the handler finishes each one without suspending.
+
+        The iteration also stops after a failure, or when the span expires. The inbox deals with the remaining messages
+        later.
+        """
         span = self.span
         stored = self.stored
         message_type = MESSAGE_TYPES[stored.message_type]
@@ -145,7 +150,11 @@ class InboxDispatcher:
         self._sink = _as_outbox(self)
 
     def dispatch(self, dispatched: DispatchedSpan) -> None:
-        """Deliver messages from a callback of the loop. The mailbox starts handlers eagerly, which a task cannot do."""
+        """Queue a span for delivery.
+
+        The delivery runs in a callback of the event loop, because the mailbox starts handlers eagerly, which is not
+        possible from within a task.
+        """
         self._to_deliver.append(dispatched)
         self._schedule()
 

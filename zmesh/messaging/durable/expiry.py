@@ -1,7 +1,12 @@
 """The TTLs of durable messages, which do not change when the clock is set.
 
-A running node counts a TTL on the lease clock, which cannot be set and continues while the machine sleeps. The journal
-has the expiry by the wall clock, for the next process. ``StoredExpiries`` corrects that when the wall clock is set.
+An expiry time has two forms:
+
+- ``expires_at`` is used while the node runs. It is a time on the *lease clock*, which cannot be set, and which
+  continues while the machine sleeps.
+- ``expires_ms`` is a wall-clock time. It is stored in the journal, for the node's next process.
+
+When someone sets the wall clock, the stored times become wrong, so ``StoredExpiries`` rewrites them.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so th
 
 
 def start_ttl(stored: StoredSpan, runtime: NodeRuntime) -> float:
-    """Put the expiry of a span with a TTL on the lease clock, unless that was done before. Returns that time."""
+    """Return ``expires_at`` of a span that has a TTL. The first call computes it from ``expires_ms``."""
     if stored.expires_at is None:
         left_ms = min(stored.expires_ms - runtime.wall_ms(), MAX_TTL_MS)  # The clock may be years behind after a boot.
         stored.expires_at = runtime.transports.lease_clock() + left_ms / 1000
@@ -46,7 +51,7 @@ def expiry_of(stored: StoredSpan, now: float, runtime: NodeRuntime) -> float | N
 
 
 def update_expires_ms(stored: StoredSpan, runtime: NodeRuntime) -> None:
-    """Express the expiry of a span with a TTL by the present setting of the wall clock."""
+    """Recompute ``expires_ms`` from ``expires_at`` and the current wall clock. The span must have a TTL."""
     stored.expires_ms = _on_wall_clock(start_ttl(stored, runtime), runtime)
 
 
@@ -55,7 +60,10 @@ def _on_wall_clock(expires_at: float, runtime: NodeRuntime) -> int:
 
 
 class LetterExpiries:
-    """When the latest dead letters with a TTL expire. Their spans are not in memory, but a replay needs that time."""
+    """Remembers when the most recent dead letters expire, so that their stored expiry times can be corrected too.
+
+    The spans of dead letters are not in memory, but their expiry still matters when they are replayed.
+    """
 
     def __init__(self, runtime: NodeRuntime, table: InboxTable) -> None:
         self._runtime = runtime
@@ -86,7 +94,7 @@ class StoredExpiries:
     def __init__(
         self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]], letters: LetterExpiries
     ) -> None:
-        """Watch the spans of these tables. Each value of ``spans`` is a live view."""
+        """``spans`` maps each table to a live view of the spans that it has in memory."""
         self._runtime = runtime
         self._spans = spans
         self._letters = letters
@@ -116,7 +124,8 @@ class StoredExpiries:
             self._corrected_steps = steps
 
     async def _correct_table(self, table: SpanTable, spans: Collection[StoredSpan]) -> None:
-        # After this barrier, the spans that were being committed when the clock was set are in the view too.
+        # An empty read waits for all earlier commits. Afterwards, ``spans`` also contains the spans that were being
+        # committed when the clock was set.
         await wait_for_callback(partial(table.payloads, []))
         expiring = [stored for stored in spans if stored.expires_ms]
         for start in range(0, len(expiring), CORRECTED_AT_ONCE):

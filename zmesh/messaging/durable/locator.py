@@ -1,7 +1,8 @@
 """The targets of work items, and ``AgentLocator``, through which durable messaging looks up agents and nodes.
 
-A *target* is what a message was sent to if any of several agents may handle it: a capability, or a queue of a group.
-The journal and the wire carry it as a JSON string.
+A *work item* is a message that any of several agents may handle. Its *target* is what it was sent to: a capability, or
+a queue group. The journal and the wire carry the target as a JSON string, such as
+``{"type":"queue","pattern":"orders.*","name":"billing"}``.
 """
 
 from __future__ import annotations
@@ -23,12 +24,16 @@ from zmesh.messaging.routes.router import KEYED
 
 
 class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
-    """A queue of a group, or of the groups that a pattern matches."""
+    """A queue group as a target: the topic pattern that its members have joined, and the queue's name."""
 
     pattern: str
     name: str
-    unless_replaced_by: str = ""  # The copy is provisional: it is dropped if the queue of this pattern takes over.
-    except_for: tuple[tuple[str, str], ...] = ()  # A held copy has no queue. It is for all queues but these.
+    # If this names a pattern, the stored event is provisional. It is dropped if the group with that pattern replaces
+    # this group.
+    unless_replaced_by: str = ""
+    # This is for an event that is held for groups that are not known yet (``groups/held.py``). It lists the (pattern,
+    # name) of the queues that already have the event.
+    except_for: tuple[tuple[str, str], ...] = ()
 
 
 Target = Capability | GroupQueue
@@ -38,8 +43,9 @@ class QueueHeir(NamedTuple):
     """A queue group whose members may handle the events that were stored for a queue: that queue, or a later one."""
 
     pattern: str
-    # These two fields are for a group that has only split off. It gets the events from before it had its own copies,
-    # unless they match the pattern of the successor.
+    # These two fields are set if a deploy has split the original group, and this group is not its successor. This group
+    # then takes only events that were published up to ``until_ms``, and do not match the ``successor`` pattern. It has
+    # its own copies of later events.
     until_ms: int = 0
     successor: str = ""
     members: tuple[int, ...] = ()  # These agents take work now.

@@ -18,7 +18,8 @@ from zmesh.messaging.links.receipts import Receipt, message_failure
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 
 SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate before they are pruned.
-# After this many spans without a call of ``Receipt.handled``, receivers may defer outcomes.
+# If the program sends this many spans without calling ``Receipt.handled``, receivers may delay their reports of
+# outcomes, in order to batch them.
 UNAWAITED_SPANS: Final = 16
 HANDLED: Final = "handled"
 # With these outcomes, a node reports on the messages that it was asked to deliver for another (``forwarding/``).
@@ -103,6 +104,7 @@ class SpanProgress:
         return outcome.cause if isinstance(outcome, MessageFailed) else ""
 
     def _wait(self, stage: int, number: int, is_over: bool) -> asyncio.Future[None]:
+        """Return a future for one message's arrival at a stage. ``is_over`` means that it has already arrived."""
         future: asyncio.Future[None] = self._receipts.loop.create_future()
         if is_over:
             future.set_result(None)

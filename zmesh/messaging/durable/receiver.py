@@ -2,6 +2,10 @@
 
 The path of a batch is ``DurableInbox.receive``, the ``Deduplicator``, ``_committed`` after the fsync, and then
 ``dispatch.py``. The handler's outcomes come back through ``_advance``.
+
+A *sequence* is the numbered messages from one sender's journal to one agent at one priority, and a *span* is a run of
+consecutive ones. A *producer* is the process of the sender that numbered a message. A message has *ended* when it needs
+no further attempt: it was handled, expired, moved to another agent, or became a dead letter.
 """
 
 from __future__ import annotations
@@ -105,7 +109,10 @@ class Deduplicator:
         self._conflicts: dict[SequenceKey, int] = {}
 
     def check(self, node_id: str, batch: DurableBatch) -> tuple[Checked, list[StoredSpan]]:
-        """The results of ``first_new`` that are to be acknowledged after the commit, and the messages that are new."""
+        """Drop the duplicates and conflicts from a batch, and return ``(checked, fresh)``.
+
+        ``fresh`` has the new messages, which must be stored. ``checked`` determines the acks to send after that commit.
+        """
         checked: Checked = []
         fresh: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
@@ -428,7 +435,11 @@ class DurableInbox:
             self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
 
     async def _deliver_in_order(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
-        """Wait for the sender's earlier messages, unless they wait behind others' messages, which could be a cycle."""
+        """Deliver a span after the earlier messages of its sender that have arrived through another journal.
+
+        This happens when an ephemeral sender changes its server. An earlier span is not waited for if it is itself
+        queued behind a span that waits in this method, because the waits could then form a cycle.
+        """
         sequence = effect.span.sequence
         self._overtaking[sequence] = stored.row
         while any(
@@ -495,7 +506,10 @@ class DurableInbox:
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _permitted(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
-        """Return the longest prefix of a span that gets a single policy decision, and that decision."""
+        """Return the longest prefix of a span that gets a single policy decision, and that decision.
+
+        The decision is True for allowed, False for refused, and None if it cannot be made yet.
+        """
         stored = self.spans.by_row[span.row]
         if stored.origin:
             # The work was taken over from an absent node. Discard sender ids that belong to any other node.

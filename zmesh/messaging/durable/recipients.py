@@ -5,6 +5,10 @@ get their copies later. It also chooses who takes over the work of a lost agent.
 node that publishes durably asks the others once which of their agents are in groups, and is then notified of each
 change (docs/design/04-durable-messages.md). The durable queue groups of typed topics are in the ``GroupDirectory``
 instead, and their members are not stored.
+
+A *queue* is a set of a group's members, only one of which gets each message. A *typed subscriber* is the agent behind a
+subscription to a typed topic. Many methods of ``Recipients`` implement ``AgentLocator``, and are documented in
+``locator.py``.
 """
 
 from __future__ import annotations
@@ -75,7 +79,7 @@ class LocalMember(Protocol):
 
 
 class PublishPlan(NamedTuple):
-    """Who gets an agent's durable messages to a topic. Finding that out takes 250 calls, so it is cached."""
+    """Who gets an agent's durable messages to a topic. Computing this takes 250 function calls, so it is cached."""
 
     choices: list[list[MemberCopy]]  # For each copy, the least busy of these receivers is chosen.
     forbidden: set[MemberCopy]  # The policy does not let the receivers of these copies have them.
@@ -135,7 +139,8 @@ class Recipients:
         self._plans: dict[tuple[int, str], PublishPlan] = {}
         # Maps each typed subscriber of this node to its only membership.
         self._typed: dict[int, ReportedMember] = {}
-        # The closed members of durable groups. Publishers of earlier versions know a group only by its members.
+        # These members of durable groups are still reported after they are closed, because publishers of earlier
+        # versions know a group only by its members.
         self._kept: dict[int, ReportedMember] = {}
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
@@ -245,7 +250,11 @@ class Recipients:
         return None
 
     def heirs(self, queue: GroupQueue) -> list[QueueHeir]:
-        """Return the groups that have members for a queue's events. One whose workers are handing over comes last."""
+        """Return the groups whose members can take a queue's events now, best first.
+
+        These are the queue's own group, its successors after deploys, and then the groups that have split off from it.
+        Among the first two kinds, a group without a healthy member, as during a handover, comes last.
+        """
 
         def is_unready(key: tuple[str, str]) -> bool:
             agents_of = self._registry.agents_of
@@ -305,8 +314,8 @@ class Recipients:
         if not group:
             return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
         if access.enforced is not None and not self.is_member(to_agent, group):
-            # Allowing this would let a publisher send to any agent. The answer is open, because the agent may join
-            # soon.
+            # The agent is not in the group. Allowing the message would let a publisher send to any agent. Leave the
+            # decision open instead of refusing, because the agent may join soon.
             return None
         is_checked = access.policy is not None and node_id != self._runtime.node_id
         if is_checked and not access.may_here(access.receiving_act(to_agent, group), group, to_agent):
@@ -439,6 +448,8 @@ class Recipients:
             if receivers := self._available(queue, group, now_ms, from_agent):
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
                 continue
+            # No member can take the event now. If the group is durable, or has a member that may receive the event
+            # later, the copy waits in the queue's backlog.
             away = [one for one in self._members_to_serve(key) if one != from_agent]
             if key in self._directory.table.records or any(self.may_hear(one, group, target) for one in away):
                 yield [MemberCopy(address_of(target), target=target)]
@@ -516,6 +527,8 @@ class Recipients:
         now_ms = self._runtime.wall_ms()
         record = self._directory.table.records.get(key)
         ended_ms = record.changed_ms if record is not None and record.has_ended else 0
+        # Refresh the present members. Remove an absent member if it has been away for too long, if its group has ended
+        # since it was last seen, or if it has a random id and no known node.
         for agent_id, member in list(members.items()):
             reachability = self.reachability(agent_id)
             age_ms = now_ms - member.seen_ms
@@ -539,10 +552,13 @@ class Recipients:
         return self.home_of(agent_id) or (node_id if is_awaited else None)
 
     def _update_members(self, reported: Iterable[ReportedMember]) -> None:
+        """Apply reports of agents that have joined or left groups to the stored lists of members."""
         self._plans.clear()
         now_ms = self._runtime.wall_ms()
         for member in reported:
             key = member.group, member.queue
+            # An exclusive member is in this group only. If the group is in the directory, its members are not stored at
+            # all.
             if member.is_exclusive:
                 for other in [other for other in self._members if other != key or member.is_in_directory]:
                     self._remove(other, member.agent_id)

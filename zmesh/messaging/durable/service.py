@@ -1,7 +1,11 @@
 """The entry point of durable messages (docs/design/04-durable-messages.md).
 
-``DurableMessages`` opens the node's journal, and creates its two halves: ``DurableOutbox`` (``sender.py``) and
-``DurableInbox`` (``receiver.py``).
+``DurableMessages`` opens the node's *journal*, an SQLite file, and creates its two halves: ``DurableOutbox``
+(``outbox/sender.py``) and ``DurableInbox`` (``receiver.py``).
+
+An *ephemeral* machine, such as a container, may vanish with its journal. It therefore forwards its outgoing messages to
+a permanent node, its *server*. Permanent nodes that send to it *keep* their messages until they are handled. The
+package's docstring defines the other terms.
 """
 
 from __future__ import annotations
@@ -288,7 +292,11 @@ class DurableMessages:
                     await self.outbox.assigner.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Settle kept messages. An ephemeral node gives permanent ones its progress and its waiting messages."""
+        """Before this node leaves, make sure that no message is needlessly lost or repeated.
+
+        A permanent node waits briefly for the outcomes of its kept messages. An ephemeral node reports its progress and
+        its dead letters to permanent nodes, and moves its undelivered messages to its server.
+        """
         if self._recovery is not None:
             await self._recovery.finish(timeout_s)
         if self._bookmarks is not None and self.inbox is not None and self.inbox.reporter is not None:
@@ -330,7 +338,7 @@ class DurableMessages:
         return not (received.is_reassignable or self._is_kept(received))
 
     def _is_kept(self, received: StoredSpan) -> bool:
-        """Whether the sender has a usable copy. That of a sealed message is not, as only this machine can read it."""
+        """Whether the sender keeps a usable copy. A sealed copy is useless, since only this machine can read it."""
         return received.message_type < SEALED and self.locator.keeps_copies(received.from_node, self._runtime.node_id)
 
     def _log_absent_senders(self, inbox: DurableInbox) -> None:
@@ -551,7 +559,10 @@ class DurableMessages:
             self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
 
     async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Answer a question about messages in a journal that is gone. A new journal says that it has none."""
+        """Create the journal, in order to answer a question about messages that were in a lost one.
+
+        The answer shows the sender that this node no longer has those messages.
+        """
         with suppress(JournalError, NotJoined):
             await self._open()
             self._receive_ack(node_id, ack)

@@ -1,8 +1,9 @@
 """The spans that the outbox and the inbox hold in memory, and how changes to them are written back to the journal.
 
-The head of every stored span stays in memory. Payloads are cached up to ``CACHED_BYTES`` per side, and the others are
-read from the journal when they are needed. Deletions are written lazily: if a crash loses one, the message is sent or
-delivered again, which at-least-once delivery allows.
+A *span* is a run of consecutive messages that share one row of the journal. Its *head*, which is everything but the
+payloads, always stays in memory. Payloads are cached up to ``CACHED_BYTES`` per side, and the others are read from the
+journal when they are needed. Deletions are written lazily: if a crash loses one, the message is sent or delivered
+again, which at-least-once delivery allows.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class OutboxSpans:
         self.table = table
         self.stored: dict[SentSpan, StoredSpan] = {}
         self.held_bytes = 0  # Payloads count from their submission, which comes before ``add``.
-        # These spans stay only because their receiver is ephemeral. They count against its limit, not this node's.
+        # These spans are acknowledged, but are kept until they are handled, because their receiver is ephemeral and may
+        # lose its disk. They count against the receiver's size limit, and not in ``held_bytes``.
         self.kept: dict[OutboxKey, dict[SentSpan, None]] = {}
         self._cached_bytes = 0
         self._to_delete: list[StoredSpan] = []  # These spans are deleted at the end of this tick.
@@ -181,7 +183,9 @@ class InboxSpans:
         self.table = table
         self._machine = machine
         self.by_row: dict[int, StoredSpan] = {}
-        # For each sending node, agent and priority, this has the spans that each journal has delivered, by row.
+        # An ephemeral node's messages can arrive by several paths: from its own journal, or from that of a node that
+        # forwards them. This maps (original node, agent, priority) to the journal id of each path, and then to that
+        # path's spans by row.
         self._paths: dict[tuple[str, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
         self._cached_bytes = 0
 
@@ -330,7 +334,8 @@ class InboxUpdates:
         if not is_over:
             self._ended.shortened[stored.row] = stored
         elif failure is None or span.last < stored.last:
-            # A row that ends in a dead letter is deleted by that move. Deleting it here could hit a replayed message.
+            # If the row's last message becomes a dead letter, storing that letter already deletes the row. Deleting the
+            # row again here could remove the message after a replay has put it back.
             self._ended.spans.append(stored)
         if self._is_due:
             self._write_soon()

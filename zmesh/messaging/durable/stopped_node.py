@@ -1,6 +1,7 @@
 """Reads and changes the journal of a node that is not running.
 
-The reports on stored messages, at the end, are the same for a running node, so ``service.py`` uses them too.
+The functions at the end of this module describe the state of a stored message. ``service.py`` uses them too, because
+the descriptions are the same for a running node.
 """
 
 from __future__ import annotations
@@ -170,8 +171,8 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
 async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
     """Report the journals of stopped nodes that hold messages to send.
 
-    This is for a node that was given no name: its messages may wait under the name that it had before. ``journals``
-    returns the files of nodes that do not run, by their names.
+    A node without a fixed name may get a different name at each start. Its unsent messages then stay in the journal of
+    its previous name. ``journals`` returns a mapping from the name of each stopped node to its journal file.
     """
 
     def holding_messages() -> list[tuple[str, Path]]:

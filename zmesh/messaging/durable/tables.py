@@ -2,6 +2,10 @@
 
 ``OutboxTable`` and ``InboxTable`` are the interface to the journal, whose schema is at the end of this module. They
 are built from the parts in ``storage/`` (docs/design/04-durable-messages.md).
+
+The journal is an SQLite file. A *sequence* is the numbered messages from one journal to one agent at one priority. Each
+row holds a *span*, which is a run of consecutive messages of a sequence. A *producer* is the process that numbered a
+message.
 """
 
 from __future__ import annotations
@@ -92,8 +96,9 @@ class OutboxTable(SpanTable):
     def __init__(self, journal: MessageJournal, wall_ms: int = 0, max_sequences: int = MAX_SEQUENCES) -> None:
         """Open the table. The numbers of all sequences continue after ``wall_ms``, the present time.
 
-        A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
-        beyond them, so that nothing needs new numbers, and receivers without producer ids see no false duplicates.
+        Starting from the time protects a file that was restored from a backup, and has therefore forgotten the numbers
+        used since. The time in milliseconds is usually higher than those numbers. No message then has to be renumbered,
+        and receivers that do not support producer ids do not mistake new messages for duplicates.
         """
         super().__init__(journal, "outbox", max_sequences)
         # An implausibly late clock is ignored, because it would use up the numbers.
@@ -325,7 +330,7 @@ class InboxTable(SpanTable):
         new_dead_letters: Iterable[NewDeadLetter] = (),
         done: Done[int] | None = None,
     ) -> None:
-        """Delete ``spans`` with the next transaction. The ``shortened`` lose only the messages before their ``first``.
+        """Delete ``spans`` in the next transaction, and trim each span in ``shortened`` to begin at its ``first``.
 
         Messages in ``new_dead_letters`` become dead letters. The attempts for the messages in ``counted`` are
         forgotten; each message is identified by the row that it would have by itself. Deleting a span twice is

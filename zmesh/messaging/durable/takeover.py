@@ -1,8 +1,11 @@
 """Takes over orphaned work items, and reports stored messages that wait for an absent or stuck agent.
 
-The sender of a work item gives it to another agent if the first one is gone or stuck. If the sender is gone too,
-``OrphanedWork`` does that on its behalf: it moves the item from this node's inbox to its outbox. ``WaitingMessages``
-reports the messages that still wait for an agent after that.
+A *work item* is a durable message that any of several agents may handle. Its sender gives it to another agent if the
+first one is gone or stuck. If the sender is gone too, the item is *orphaned*, and ``OrphanedWork`` reassigns it on the
+sender's behalf, by moving it from this node's inbox to its outbox. ``WaitingMessages`` reports the messages that still
+wait for an agent after that.
+
+An agent is *served* while the inbox delivers to it. A sender *reclaims* work when it asks this node to give it back.
 """
 
 from __future__ import annotations
@@ -48,10 +51,11 @@ WAITING_CHECK_S: Final = 2.0
 class OrphanedWork:
     """Reassigns the inbox's work items if their agent is gone or stuck, and their sender does not reassign them.
 
-    So a program can send work and exit. This node becomes the items' sender, and they keep their ids. A sender that
-    returns reclaims its work before it reassigns any, and so learns that these items are gone.
+    This lets a program send work and exit. This node becomes the items' sender, and the items keep their ids. If the
+    original sender returns, it reclaims its work before it reassigns any, and so learns that these items are gone.
 
-    A replayed dead letter has no sender that attends to it. It returns to its queue group in the same way.
+    The sender of a replayed dead letter no longer has a copy to reassign, so this class also returns such messages to
+    their queue group.
     """
 
     def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
@@ -136,6 +140,7 @@ class OrphanedWork:
                 yield span, workers[key]
 
     def _workers_for(self, stored: StoredSpan, *, is_served: bool) -> list[int]:
+        """Return the agents that could take over these work items. ``is_served`` refers to their current agent."""
         try:
             if is_served and not may_overtake(stored.target):
                 return []
@@ -258,7 +263,11 @@ class WaitingMessages:
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
     def _find(self, received: set[int], unsent: set[int]) -> dict[int, tuple[list[StoredSpan], int]]:
-        """Return these agents' first spans and counts. Copies for group members are left out, because they expire."""
+        """Map each agent to its first few waiting spans, and the total number of its waiting messages.
+
+        The inbox is searched for the agents in ``received``, and the outbox for those in ``unsent``. Copies for the
+        individual members of a group are left out, because they expire.
+        """
         waiting: dict[int, list[StoredSpan]] = {}
         if received:
             for span in self._inbox.spans.by_row.values():

@@ -5,6 +5,10 @@ the item has ended. So it survives the loss of either node, and the sender can *
 sequence of another agent, under the same id. ``WorkQueue`` decides that at the sender. ``ReceivedWork`` is its
 counterpart at the receiver, and keeps reassigned items from being handled there too.
 
+A *sequence* is the numbered messages from one journal to one agent at one priority, and a *span* is a run of
+consecutive ones. A *poison candidate* is a message that may have crashed a node. *Kept* messages are not work items,
+but also stay at their sender, because their receiver is ephemeral (``outbox/kept.py``).
+
 The rules are in docs/spec/07-durable.md, section 3.
 """
 
@@ -117,9 +121,11 @@ class WorkQueue:
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
         # Maps a sequence to the number of the slow item that blocks it.
         self._slow: dict[OutboxKey, int] = {}
-        # Only these sequences can be released. Any other has got its assignments, which have ended its suspension.
+        # These sequences were reclaimed, and only their releases are accepted. Once a receiver has been told which
+        # messages are still assigned to it, it resumes delivery, so a late release is no longer valid.
         self._reclaimed: set[OutboxKey] = set()
-        # ``KeptRecovery`` settles these sequences. Each has the last number that its agent's node reported, if any.
+        # The receivers of these sequences have lost kept messages, and ``KeptRecovery`` decides what to resend. Each
+        # value is the last number that the agent's node has reported, or None.
         self.lost_kept: dict[OutboxKey, int | None] = {}
         self.check_at = 0.0
         self._poll_at = 0.0
@@ -190,8 +196,9 @@ class WorkQueue:
                     break  # Later messages must not overtake this span.
                 moves.append((span, substitute))
                 self._backlog.reserve(substitute, span.length)
-                # The item may have killed the node before its attempt was reported. After a restart every item counts
-                # as sent, but a whole backlog must not be handled with the precautions for poison candidates.
+                # The item may have crashed the node before its attempt was reported. After this node has restarted, all
+                # its items count as sent. So unacknowledged items are suspected only if they are few, which spares a
+                # whole backlog the precautions for poison candidates.
                 if not self.is_unsent(span) and (span in self._assigned or len(spans) <= MAX_PREFETCH):
                     stored.is_poison_candidate = True
         return self._plan(moves)
@@ -465,7 +472,7 @@ class WorkQueue:
             spans = self._backlog.spans_of(*sequence, position.last)
             left = ranges_of(part for span in spans for part in self.unfinished_parts(span))
             known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
-            # Earlier versions ignore ``known``, so ``last`` must not exceed it.
+            # Earlier versions ignore ``known``, so ``last`` must not exceed the last number that this journal knows.
             last = 0
             if known:
                 _, last_known = known[-1]
@@ -592,7 +599,11 @@ class ReceivedWork:
         return self._machine.keep_assigned(now, sequence, update.last, update.left, is_covered)
 
     def _is_covered(self, update: AssignmentUpdate, span: ReceivedSpan) -> bool:
-        """Whether an update applies to a span. A sender with a rolled-back disk has forgotten spans, not moved them."""
+        """Whether an update applies to a span, which requires that the sender still knows the span's numbers.
+
+        A sender whose disk was rolled back omits spans because it has forgotten them, not because it has reassigned
+        them.
+        """
         producer_id = self._spans.by_row[span.row].producer_id
         return span.is_reassignable and (
             producer_id == UNKNOWN or any(known == producer_id and span.last <= last for known, last in update.known)

@@ -12,7 +12,8 @@ from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.frames import decode_topic_frame, encode
 from zmesh.messaging.protocol.topics import HeldFrame, PublisherEffect, SendRepair
 
-# Broadcasts have a history of their own, because nobody subscribes to them by name. It is as large as that of groups.
+# The history holds recent frames, so that they can be resent to a node that has missed them. Broadcasts have a history
+# of their own, because nobody subscribes to them by name. It is as large as that of groups.
 HISTORY_BYTES: Final = 4 * 1024 * 1024
 HISTORY_FRAMES: Final = 8000
 HISTORY_S: Final = 60.0
@@ -68,7 +69,8 @@ class BroadcastTopic(PublishedTopic):
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
 
-        A node that returns from the spanning trees is a new subscriber, but may need the whole history too.
+        When a mesh shrinks, its nodes switch from the spanning trees back to PUB/SUB. Such a node counts as a new
+        subscriber, but may still need any frame of the history.
         """
         missing = [each for each in self._history if each.first >= position and now - each.at <= HISTORY_S]
         missing = [self._with_age(frame, now) for frame in missing]
@@ -78,6 +80,7 @@ class BroadcastTopic(PublishedTopic):
         return effects
 
     def _with_age(self, frame: HeldFrame, now: float) -> HeldFrame:
+        """If a frame has a TTL, return a copy that states its age, so that resending does not restart the TTL."""
         if frame.first not in self._with_ttl:
             return frame
         decoded = decode_topic_frame(cast("bytes", frame.data).removeprefix(BROADCAST_TOPIC))

@@ -20,7 +20,8 @@ from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 
-TRUSTEES: Final = 3  # With this many, a rolling restart of the servers leaves one that can answer.
+# Bookmarks are stored on this many nodes, so that one can still answer during a rolling restart.
+TRUSTEES: Final = 3
 REPEAT_S: Final = 1.0  # A request can be lost with its connection, so it is repeated at this interval.
 REQUESTS: Final = 5  # A node that has answered none of this many requests is given up.
 
@@ -77,15 +78,16 @@ class BookmarkExchange:
         )
 
     async def fetch(self, holder: str, to_agent: int, priority: int, first: int) -> Bookmark | None:
-        """The furthest bookmark that ``holder`` has made after it had stored this node's message ``first``.
+        """Ask how far the ephemeral node ``holder`` has handled this node's messages to one agent at one priority.
 
-        Raises ``JournalError``.
+        Both the holder and the trustees are asked. A bookmark counts only if the holder had stored message number
+        ``first`` when it made the bookmark. Returns the most advanced one, or None. Raises ``JournalError``.
         """
         wanted = Bookmark(self._journal_id, to_agent, priority, holder)
         others = [node_id for node_id in (holder, *self._trustees()) if node_id != self._runtime.node_id]
         answers = await asyncio.gather(*(self._request(each, BookmarkAction.FETCH, [wanted]) for each in others))
         answers.append(await self._find(wanted))
-        # An earlier machine may have had the holder's name, and has then not stored that message.
+        # Ignore the bookmarks of an earlier machine with the same name, which never stored message ``first``.
         found = (each for answer in answers for each in answer if each.node_id == holder and each.stored >= first)
         return max(found, key=attrgetter("ended"), default=None)
 
@@ -123,7 +125,10 @@ class BookmarkExchange:
             self._acks.send_bookmarks(node_id, self._journal_id, answer)
 
     async def _store(self, node_id: str, bookmarks: Iterable[Bookmark]) -> None:
-        """Store a node's own bookmarks. It may not speak for others, because a false bookmark deletes messages."""
+        """Store the bookmarks that a node has sent about itself.
+
+        Bookmarks about other nodes are ignored, because a false bookmark would make a sender delete messages.
+        """
         if self._locator.keeps_copies(self._runtime.node_id, node_id):
             await self._table.store([each for each in bookmarks if each.node_id == node_id])
 

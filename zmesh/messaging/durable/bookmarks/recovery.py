@@ -1,4 +1,9 @@
-"""``KeptRecovery``: decides what becomes of kept messages after the node that stored them has lost them."""
+"""``KeptRecovery``: decides what becomes of kept messages after the node that stored them has lost them.
+
+An ephemeral node, such as a container, may vanish with its disk. So a sender *keeps* its messages to such a node, the
+*holder*, until they are handled. When the holder shuts down, it leaves a *bookmark* on a few permanent nodes, the
+*trustees*. The bookmark says how far the holder has handled a sequence (the messages to one agent at one priority).
+"""
 
 from __future__ import annotations
 
@@ -27,9 +32,11 @@ UNKNOWN: Final = (
 class KeptRecovery:
     """Asks for the bookmark of a sequence's former *holder*, before the sequence is sent to another node.
 
-    With a bookmark, only the unhandled messages are sent again. Without one, the holder has crashed, is cut off, or
-    had no trustee, and the messages wait until the agent has a successor. A sender that has followed the holder's
-    progress then sends the rest again. One that was down could repeat any number of messages, so it makes dead letters.
+    If there is a bookmark, only the unhandled messages are sent again. If there is none, the holder has crashed, is
+    unreachable, or had no trustee. The messages then wait until their agent is registered on a node again:
+
+    - If this node has been receiving the holder's progress reports, it resends the messages that have not ended.
+    - If this node was down, resending could repeat any number of handled messages, so they become dead letters.
     """
 
     def __init__(
@@ -56,7 +63,7 @@ class KeptRecovery:
                 self._running[sequence] = self._runtime.tasks.spawn(self._run(sequence))
 
     async def finish(self, timeout_s: float) -> None:
-        """Before this node leaves, let the kept messages end if they do so soon. New ones may wait behind them."""
+        """Before this node leaves, wait briefly for the kept messages to end, because new ones may wait behind them."""
         await self._discover_receivers(timeout_s)
         self._kept.find_stranded(self._runtime.clock())
         self.start_due()
@@ -67,7 +74,10 @@ class KeptRecovery:
             await self._kept.wait_for_outcomes()
 
     async def _discover_receivers(self, timeout_s: float) -> None:
-        """A short script can end before it knows where its receivers are, and could do so at every run."""
+        """Wait until the agents with pending messages are discovered, for at most ``timeout_s``.
+
+        Otherwise a short script could exit, on every run, before it knows where to send its messages.
+        """
         deadline = self._runtime.clock() + timeout_s
         for agent_id in self._kept.pending_agents():
             if not self._peers.is_complete():
@@ -114,6 +124,7 @@ class KeptRecovery:
         return has_successor or self._kept.holder_of(sequence) is None
 
     async def _fetch(self, holder: str, sequence: OutboxKey) -> Bookmark | None:
+        """Fetch the holder's bookmark. Keep trying while this node may not have discovered all trustees yet."""
         first = self._kept.first_number(sequence)
         while True:
             knows_all_trustees = self._peers.is_complete()

@@ -1,4 +1,12 @@
-"""``BookmarkTable``: the bookmarks that a trustee stores for other nodes."""
+"""``BookmarkTable``: the bookmarks that a trustee stores for other nodes.
+
+A *bookmark* says how far an ephemeral node has handled one sequence: the messages from one sender's journal to one
+agent at one priority. A *trustee* is a permanent node that keeps bookmarks for senders that are down.
+
+Each bookmark is a row of the journal's ``meta`` table. The row's name is ``bookmark:<journal id>:<agent
+id>:<priority>``, with both ids in hexadecimal. Its value is an 8-byte serial number, followed by the bookmark as
+MessagePack.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +25,7 @@ from zmesh.messaging.protocol.durable.codec import Bookmark
 MAX_STORED_BYTES: Final = 4 * 1024 * 1024  # This is room for about 60,000 sequences. The oldest are deleted first.
 _SERIAL_BYTES: Final = 8
 _NEWEST: Final = "SELECT max(value) FROM meta WHERE name GLOB 'bookmark:*' AND typeof(value) = 'blob'"
+# This statement adds up the sizes from the newest bookmark to the oldest, and deletes those beyond the limit.
 _PRUNE: Final = (
     "DELETE FROM meta WHERE name IN (SELECT name FROM (SELECT name, sum(length(value)) OVER (ORDER BY value DESC) "
     "AS total FROM meta WHERE name GLOB 'bookmark:*') WHERE total > ?)"
@@ -34,6 +43,8 @@ class BookmarkTable:
         self._max_bytes = max_bytes
 
     async def store(self, bookmarks: Sequence[Bookmark]) -> None:
+        """Store each bookmark, unless its sequence has a more advanced one. Then enforce the size limit."""
+
         def write(connection: sqlite3.Connection) -> None:
             (newest,) = connection.execute(_NEWEST).fetchone()
             serial = int.from_bytes((newest or b"")[:_SERIAL_BYTES]) + 1

@@ -1,4 +1,9 @@
-"""``Forwarder``: stores the durable messages of an ephemeral machine's node on a server."""
+"""``Forwarder``: stores the durable messages of an ephemeral machine's node on a server.
+
+Messages are forwarded in *spans*, which are runs of consecutive messages to one agent. Each span that is sent to a
+server gets a unique name, its *ticket*, by which this node can later ask the server to delete it. In this module, an
+"earlier" node or version is one before zmesh 0.8.
+"""
 
 from __future__ import annotations
 
@@ -182,7 +187,8 @@ class Forwarder:
             return True
         access = self._runtime.access
         if self._is_leaving and stored.message_type < SEALED:
-            # The wrong sender is better than a loss, unless the receiver would refuse the message.
+            # This node is leaving, so a message that stays here may be lost. Forward it although the receiver will see
+            # the wrong sender, unless the policy would then refuse it.
             is_own_event = stored.group and not stored.origin
             if access.enforced is None or (is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)):
                 return True
@@ -283,7 +289,10 @@ class Forwarder:
         return can_move_backlog or all(span.is_unreported for span in self._undelivered.values())
 
     async def _leave_fallback(self, link: Outbox) -> None:
-        """Give up the present server for a better one, unless it cannot hold back the messages that it has."""
+        """Move from the present server to a better one.
+
+        If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
+        """
         if not all(span.is_unreported for span in self._undelivered.values()):
             ticket = self._new_ticket()
             self._is_paused = False
@@ -297,10 +306,11 @@ class Forwarder:
         self._wakeup.set()
 
     def _stays_here(self, span: ForwardedSpan) -> bool:
+        """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
         return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
 
     async def _take_back(self) -> None:
-        """Recall the spans that an earlier version could get now, and queue them ahead of the later ones."""
+        """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
         if not (self._may_have_new_receivers and self._has_earlier_nodes and self._link is not None):
             return
         self._may_have_new_receivers = False
@@ -315,7 +325,8 @@ class Forwarder:
         for span in spans:
             tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
         await self._ask(self._link, tickets)
-        # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
+        # The recalled spans have stayed in ``_undelivered`` until now, so that none is lost if the server fails during
+        # the request. An empty ticket means that the server has deleted its copy.
         for span in reversed(spans):
             if not span.ticket:
                 self._queue_again(span)
@@ -329,7 +340,7 @@ class Forwarder:
         await self._wait_for_answers()
 
     async def _fetch_copies(self, link: Outbox) -> None:
-        """Put the server's spans that are not in memory ahead of the undelivered ones."""
+        """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
         known = {span.ticket for span in self._undelivered.values()} | {*self._recalls.get(self._server, {}).values()}
         copies: list[ForwardedSpan] = []
         await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
@@ -412,17 +423,22 @@ class Forwarder:
     def _give_up_server(self) -> None:
         """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
         recalls = self._recalls.setdefault(self._server, {})
-        held = [span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests]
-        recalls |= {_identity(span.stored): span.ticket for span in held if not span.is_unreported}
-        asked = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
-        uncertain = *self._unconfirmed.values(), *asked
+        # The server has confirmed these copies, so they can be reused if it becomes the server again.
+        confirmed = [
+            span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests
+        ]
+        recalls |= {_identity(span.stored): span.ticket for span in confirmed if not span.is_unreported}
+        # The server may or may not have the following copies, so they can only be recalled.
+        being_recalled = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
+        uncertain = *self._unconfirmed.values(), *being_recalled
         recalls |= {(span.ticket, 0): span.ticket for span in uncertain}
-        staying = {span: None for span in held if span.is_unreported}  # They may have been delivered long ago.
+        # Spans without progress reports are not sent again, because they may have been delivered long ago.
+        left_with_server = {span: None for span in confirmed if span.is_unreported}
         for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
-            if not (span.is_in_journal or span in staying):
+            if not (span.is_in_journal or span in left_with_server):
                 self._queue_again(span)
-        self._undelivered = {key: span for key, span in self._undelivered.items() if span in staying}
-        self._undelivered_bytes = sum(span.cost_bytes for span in staying)
+        self._undelivered = {key: span for key, span in self._undelivered.items() if span in left_with_server}
+        self._undelivered_bytes = sum(span.cost_bytes for span in left_with_server)
         self._unconfirmed = {}
         self._open_requests = {}
         self._evicted = None
@@ -583,7 +599,10 @@ class Forwarder:
 
 
 def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
-    """Rank a node: the more likely it is to stay up, the lower. The mesh already depends on its voters."""
+    """Return a sort key that is lowest for the nodes that are most likely to stay up.
+
+    Raft voters are preferred, because the mesh already depends on them.
+    """
     preference = record.voter_preference
     return preference == VoterPreference.NO_VOTE, preference != VoterPreference.STAYS, record.strong is StrongPart.NONE
 

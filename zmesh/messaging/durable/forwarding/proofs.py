@@ -1,7 +1,11 @@
 """The proof of who has sent a message that another node delivers (docs/spec/07-durable.md, section 7).
 
-The sender signs a digest of each message of a span, so the proof also holds for any part of that span. It travels
-and is stored as a header, which is a string with one character per byte.
+An ephemeral node forwards its durable messages to a permanent node, the *server*, which delivers them. The proof shows
+the receiver which node, the *origin*, has really sent them.
+
+The origin signs a list with one digest for each message of a span (a run of consecutive messages). The proof therefore
+stays valid if the span is split. It is sent and stored as a header. Headers are strings, so the proof's bytes are
+decoded as Latin-1.
 """
 
 from __future__ import annotations
@@ -85,9 +89,10 @@ def certificate_of(span: StoredSpan) -> bytes:
 
 
 def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: bool = False) -> bool:
-    """Verify a span that has arrived. If its origin has not signed it, it counts as one of the node that sent it.
+    """Return whether ``span.origin`` has signed the span. If not, attribute the span to the node that delivered it.
 
-    Only a server may present a certificate that is no longer valid. Any other member could have copied its keys.
+    A certificate that is no longer valid is accepted only if the span comes from a server. Any other member could have
+    forged the proof with a copy of that certificate's keys.
     """
     verify = signer.has_signed if is_from_server else signer.is_genuine
     proof = _proof_of(span)

@@ -52,7 +52,8 @@ class ForwardingServer:
         self._runtime = runtime
         self._signer = signer
         self._locator = locator
-        # For the link of each sender, this keeps alive the progress of the spans that have not ended.
+        # Maps each sender's link to the progress of its unfinished spans. The outbox refers to progress objects only
+        # weakly, so without these references the reports would stop.
         self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
         # Each sender that is moving to another server has an event here, which ends its pause.
         self._pauses: dict[str, asyncio.Event] = {}
@@ -80,6 +81,11 @@ class ForwardingServer:
     async def _answer_request(
         self, link: Outbox, batch: ForwardedBatch, tickets: list[str], outbox: DurableOutbox | None
     ) -> None:
+        """Carry out a ``ServerRequest``: send copies of the sender's spans, pause, or delete recalled spans.
+
+        A *ticket* is the sender's name for a span or a request. The prefix of the first ticket says which request this
+        is.
+        """
         node_id = link.origin.node_id
         request = ServerRequest.of(tickets[0])
         if request is ServerRequest.SEND_COPIES:
@@ -107,7 +113,12 @@ class ForwardingServer:
             outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
 
     async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
-        """Deliver none of a node's waiting messages while it stores them on another server, or both servers would."""
+        """Stop assigning messages while a sender moves its own to another server, so that only one server delivers
+        them.
+
+        The answer is ``PAUSED``, or ``KEPT`` to refuse. The pause ends with the sender's next recall, or after a
+        timeout.
+        """
 
         def answer(outcome: str) -> None:
             # The answer must not overtake the reports about messages that were delivered.
@@ -146,7 +157,8 @@ class ForwardingServer:
             if not await transmit(self._runtime, link, batch):
                 raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
 
-        # Holding the rows delays all assignments, and most nodes that ask have just started.
+        # Check first whether the node has any spans here. ``holding`` delays all assignments, and most nodes that ask
+        # have only just started.
         has_backlog = any(node_id in backlog.origins for backlog in outbox.backlogs.all.values())
         if has_backlog or any(map(is_wanted, outbox.all_stored())):
             async with outbox.assigner.holding(is_wanted, deletes=False) as rows:
@@ -209,4 +221,6 @@ async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set
         async with outbox.assigner.holding(is_wanted, deletes=True) as rows:
             outbox.postpone_earlier_versions()
             return set(map(ticket_of, rows))
-    return tickets  # Some may be deleted, and a duplicate is better than a loss.
+    # The journal has failed, and may have deleted some spans. Report all as deleted, so that the sender sends them
+    # again: a duplicate is better than a loss.
+    return tickets

@@ -1,7 +1,11 @@
 """Builds and sends the batches between an ephemeral sender and its server.
 
-The sender gives each forwarded span a unique name, its *ticket*. A batch without spans is a ``ServerRequest``. All
-three kinds of request use the wire field ``recalled``, and differ in the first character of its first entry.
+An ephemeral sender may vanish with its disk, so a permanent node, its *server*, stores and delivers its messages. The
+sender gives each forwarded span (a run of consecutive messages) a unique name, its *ticket*.
+
+A batch without spans is a ``ServerRequest``. All three kinds of request use the wire field ``recalled``, and differ in
+the first character of its first entry. For example, ``["a1:7"]`` recalls the span with that ticket, ``["*a1:8"]`` asks
+for copies, and ``["!a1:9"]`` asks for a pause.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""The backlogs of queue groups: events that no member has room for yet. They stay on the publisher's disk."""
+"""The backlogs of queue groups: events that no member has room for yet. They stay on the publisher's disk.
+
+This module uses these terms:
+
+- A queue's *address* is a made-up agent id, under which the queue's backlog is stored in the outbox.
+- A member's *prefetch* is how many unfinished events it may have. Below that number, the member *has room*.
+- An *heir* of a backlog is a group whose members may take its events: the original group, or one that has taken its
+  place after a deploy changed the topic pattern.
+- A *provisional* copy of an event is stored for a group that may have been replaced. The copy is dropped once the
+  replacement is certain.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +57,9 @@ class QueueBacklog:
         self.queue = cast("GroupQueue", decode_target(stored.target))
         self.count = 0  # This many messages are waiting.
         self.removed = 0  # This many rows have been removed so far.
-        self.has_own_ids = True  # Each id ends with its message's number here, so finding it needs no search.
+        # While this is true, each message id ends with the message's number in this backlog, so ``holds`` needs no
+        # search.
+        self.has_own_ids = True
         self.payload_bytes = 0
         self.last = 0  # The newest message has this number.
         self.oldest: list[StoredSpan] = []  # The list has at least one row, and at most ``MAX_NAMED``.
@@ -55,7 +67,8 @@ class QueueBacklog:
         self.heirs: list[QueueHeir] = []  # The members of these groups may take the events.
         self.ending: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
         self.cursors: dict[str, BacklogCursor] = {}  # The key is the heir's pattern.
-        self.has_refused = False  # A cursor has passed an event that its heir's present members may not get.
+        # This is set when a cursor skips an event because none of the heir's current members may receive it.
+        self.has_refused = False
 
     def is_searched(self, pattern: str) -> bool:
         """Whether the heir with this pattern has been offered every row."""
@@ -117,13 +130,17 @@ class QueueBacklogs:
             backlog.oldest.append(stored)
 
     def find_heirs(self, *, everywhere: bool) -> list[QueueBacklog]:
-        """Look up who takes the events. Returns the backlogs that have work, by priority and then by age."""
+        """Update the heirs of the backlogs. Returns the backlogs that have work, by priority and then by age.
+
+        Without ``everywhere``, only the backlogs that already had work are updated.
+        """
         backlogs = self.all.values() if everywhere else list(self._served)
         for backlog in backlogs:
             heirs = self._locator.heirs(backlog.queue)
             ending = self._locator.ending_of(backlog.queue)
             topics = [heir.without_members() for heir in heirs]
             has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
+            # Search from the start again if an event that was skipped may now have a taker.
             if has_new_topics or ending is not backlog.ending or (backlog.has_refused and heirs != backlog.heirs):
                 backlog.cursors.clear()
                 backlog.has_refused = False
@@ -152,11 +169,16 @@ class QueueBacklogs:
         return backlog is None or not backlog.has_refused
 
     async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
-        """Return the next rows for an heir, each with its copy for a member, whose room is reserved."""
+        """Choose members of an heir for the next rows of a backlog, and reserve their room.
+
+        Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
+        """
         free = [agent_id for agent_id in heir.members if agent_id not in self._work.awaited]
         if backlog.is_searched(heir.pattern) or not free:
             return []
-        self._work.awaited.update(free)  # Younger events wait, also if room appears during the following steps.
+        # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
+        # below.
+        self._work.awaited.update(free)
         if all(self._work.room(agent_id) <= 0 for agent_id in free):
             return []
         cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
@@ -253,12 +275,15 @@ class QueueBacklogs:
             self._end(backlog)
 
     def retry(self, backlog: QueueBacklog) -> None:
-        """Search a backlog again after a failure of the disk, which may have room for a smaller transaction."""
+        """Restart the search after a journal error, with one row per transaction in case the disk is nearly full."""
         self._max_assigned_rows = 1
         backlog.cursors.clear()
 
     async def find_oldest(self, backlog: QueueBacklog) -> None:
-        """Read the oldest rows. If there are none although some are counted, the journal has set them aside."""
+        """Update ``backlog.oldest`` from the journal.
+
+        If rows are counted but none is found, the journal has set them aside as damaged, and the backlog ends.
+        """
         last = backlog.last
         if oldest := await self.heads(backlog, 0, MAX_NAMED):
             backlog.oldest = oldest

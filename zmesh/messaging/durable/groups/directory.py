@@ -1,4 +1,10 @@
-"""``GroupDirectory``: this node's copy of the directory of durable groups (docs/spec/07-durable.md, section 5)."""
+"""``GroupDirectory``: this node's copy of the directory of durable groups (docs/spec/07-durable.md, section 5).
+
+The *directory* lists the mesh's durable queue groups, so that publishers also store events for groups that have no
+running member. A node has a *quorum* if it sees enough of the mesh to know all groups (``quorum.py``). It is *cut off*
+if groups may exist that it cannot learn of, as in a network partition. A node's *listeners* are the nodes that have
+asked it for all changes of the directory.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,8 @@ FORWARD_S: Final = 2.0
 ANSWER_S: Final = 2 * FORWARD_S
 # The keepers, and this node's own groups, are checked at most this often.
 CHECK_S: Final = 0.25
-# Without a directory, a node counts the machines at most once per this time per member, because that scans them all.
+# While the mesh has no directory, a node only counts the machines. Counting scans all members, so the minimum interval
+# between two counts is this time multiplied by the number of members.
 COUNT_S_PER_MEMBER: Final = 0.05
 # If records cannot be stored, that is retried at this interval.
 RETRY_S: Final = 5.0
@@ -105,7 +112,8 @@ class GroupDirectory:
         self._is_checking = False
         self._is_count_due = False
         self._knows_mesh = False
-        # A node that knows no keepers cannot tell whether the mesh that it sees is whole, until it has asked some.
+        # This is true once the node has reason to believe that it sees the whole mesh. A node that remembers no keepers
+        # from an earlier run must first ask some.
         self._is_informed = self._quorum.was_informed
         self._keepers: list[str] = []
         self._chosen_at = -1  # The keepers were chosen from this version of the member table.
@@ -161,6 +169,7 @@ class GroupDirectory:
             self._keep_copy()
 
     def _keep_copy(self) -> None:
+        """Announce, once, that this node has a copy of the directory, which makes it a preferred keeper."""
         if self.table.records and not self._is_announced and self._announce_copy is not None:
             self._is_announced = True
             self._announce_copy()
@@ -214,7 +223,7 @@ class GroupDirectory:
 
     @property
     def _is_doubted(self) -> bool:
-        """Whether this node has yet to confirm its mesh, and a keeper lacks a quorum."""
+        """Whether this node may have joined a minority: it is not informed yet, and a keeper reports no quorum."""
         return not self._is_informed and False in map(self._answers.get, self._keepers)
 
     @property
@@ -250,7 +259,7 @@ class GroupDirectory:
         return bool(current) and incarnation in (0, current) and self._registry.is_alive(node_id)
 
     async def _exchange(self, node_id: str) -> None:
-        """Begin to follow a node. Its answer is waited for only once, but still counts if it is late."""
+        """Ask a node for its directory, and wait up to ``ANSWER_S``. A later answer is still processed."""
         asking = self._runtime.tasks.spawn(self._ask(node_id, follows=True))
         await self._while_up(node_id, asyncio.wait([asking]), ANSWER_S)
 
@@ -269,6 +278,7 @@ class GroupDirectory:
         await asyncio.gather(*(self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers))
 
     async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
+        """Await ``work``, but give up silently after the timeout, or when the node is gone."""
         is_down = partial(self._registry.table.is_gone, node_id)
         timeout_s = self._runtime.with_min_wait(timeout_s)
         with suppress(NetworkError):
@@ -329,7 +339,10 @@ class GroupDirectory:
         return replace(group, signature=self._signer.sign(signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
-        """Merge records. Store those that are news, and pass them on. Without a ``source``, they are this node's."""
+        """Merge records into the table, then store and pass on those that have changed it.
+
+        ``source`` is the node that sent the records. If it is empty, this node has made them, and signs them.
+        """
         if not source:
             groups = list(map(self._with_signature, groups))
         if any(group.key not in self.table.records for group in groups):
@@ -354,6 +367,7 @@ class GroupDirectory:
             _send_groups(self._rpc.link_to(node_id), groups)
 
     async def _settle(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
+        """Wait until a change is stored and sent to ``receivers``, and until the ``earlier`` change is too."""
         flushes = [
             self._while_up(each, self._rpc.link_to(each).flush_control_messages(), FORWARD_S) for each in receivers
         ]

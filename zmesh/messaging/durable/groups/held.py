@@ -1,4 +1,8 @@
-"""``HeldEvents``: keeps the events of a publisher that is cut off, for the groups that it cannot know yet."""
+"""``HeldEvents``: keeps the events of a publisher that is cut off, for the groups that it cannot know yet.
+
+A publisher stores one copy of a durable event for each queue group in its *directory*, the replicated list of groups.
+It is *cut off* when it reaches too little of the mesh to be sure that this list is complete.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # The other machines may never return, so held events may use only a small part of the outbox.
 MAX_HELD: Final = 10_000
-HELD_SHARE: Final = 8  # They are stored only while less than this fraction of ``durable_limit_bytes`` is in use.
+# Events are held only while the outbox uses at most 1 / ``HELD_SHARE`` of ``durable_limit_bytes``.
+HELD_SHARE: Final = 8
 SETTLING_S: Final = 5.0  # After a partition, the nodes get this long to find each other and exchange their records.
 # The incident about a full outbox has this source.
 SOURCE: Final = "held events"
@@ -43,7 +48,10 @@ class HeldEvents:
         self._unheld: dict[tuple[int, str, tuple[Key, ...]], tuple[int, int]] = {}
 
     def copy_for_later(self, from_agent: int, topic: str, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
-        """Return the extra copy for an event of ``size`` bytes that has these copies, or None if it gets none."""
+        """Return the extra copy to hold for an event, or None if none is needed or there is no room.
+
+        ``copies`` are the event's copies for the known receivers, and ``size`` is its size in bytes.
+        """
         if not (self._is_holding or self._directory.is_cut_off):
             return None
         self._is_holding = True
@@ -51,7 +59,8 @@ class HeldEvents:
         targets = (decode_target(copy.target) for copy in copies if copy.target)
         served = tuple((each.pattern, each.name) for each in targets if isinstance(each, GroupQueue))
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
-            # Raising would also take the event from the known groups, and would stop a program in a minority.
+            # Report an incident instead of raising. An exception would keep the event from the known groups too, and
+            # would stop a program that runs in a minority partition.
             reason = (
                 "this node is cut off from its mesh, and can keep no more durable events for queue groups that it does "
                 "not know yet. The groups that it knows still get them: restore the connection, or run 'zmesh forget' "
@@ -91,6 +100,7 @@ class HeldEvents:
         self._unheld = {}
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:
+        """Return the encoded targets of the queue groups that should have got these held events, but did not."""
         target = decode_target(held.target)
         served = target.except_for if isinstance(target, GroupQueue) else ()
         missed = self._directory.table.missed(held.group, served, held.timestamp_ms + CLOCK_SKEW_MS)

@@ -1,4 +1,8 @@
-"""``GroupListing``: the durable queue groups with their backlogs, which are spread over their publishers' journals."""
+"""``GroupListing``: the durable queue groups with their backlogs, which are spread over their publishers' journals.
+
+A group's *backlog* is the events that it has not handled yet. Each publisher stores its own part, so the totals for
+``zmesh topics`` and ``zmesh doctor`` are collected from all nodes that have the directory of groups.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import GROUPS_PER_PART, AskBacklogs, DurableGroup, GroupBacklog, GroupsReport
 from zmesh.registry.registry import Registry
 
-MAX_BACKLOGS: Final = 20_000  # An answer ends here, whatever a faulty node sends.
+# A node's answer is not read beyond this many backlogs, so that a faulty node cannot send without end.
+MAX_BACKLOGS: Final = 20_000
 
 
 class ListedGroup(NamedTuple):

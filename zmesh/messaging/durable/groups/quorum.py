@@ -43,16 +43,19 @@ class QuorumHome(Protocol):
 
 
 class KnownMesh(Struct, frozen=True):
-    """The mesh as a node has last seen it with a quorum."""
+    """What a node remembers of the mesh from the last time it had a quorum. This is stored across restarts."""
 
-    machines: int = 0  # This may exceed the ``names``, which version 0.7 does not store.
+    # The mesh had this many permanent machines. ``names`` may list fewer, because version 0.7 stores no names.
+    machines: int = 0
     names: tuple[str, ...] = ()
-    keepers: tuple[str, ...] = ()  # These machines of keepers had a copy of the directory.
-    lost_ms: int = 0  # The node has lacked a quorum since this time. With 0, it has one.
+    # These machines each ran a keeper, and had a copy of the directory.
+    keepers: tuple[str, ...] = ()
+    # The quorum was lost at this wall-clock time. The value is 0 while the node has a quorum.
+    lost_ms: int = 0
     is_abandoned: bool = False  # All other machines have stayed away for so long that none is expected.
 
     def among(self, members: set[str]) -> KnownMesh:
-        """The same mesh without the machines that are no members."""
+        """Return a copy that leaves out the machines that are not in ``members``."""
         names = tuple(name for name in self.names if name in members)
         keepers = tuple(name for name in self.keepers if name in members)
         machines = min(self.machines - len(self.names) + len(names), len(members))
@@ -80,7 +83,8 @@ class GroupQuorum:
             self._known = json.decode(home.load_quorum(), type=KnownMesh)
         self._saved = self._known
         self._saving = asyncio.Lock()
-        # The permanent machines with valid certificates, if they were read, and the digest of the rulings then.
+        # ``_members`` names the permanent machines with valid certificates, or is None if they were not read. They come
+        # from the rulings (the signed decisions of the mesh's authority), whose digest shows when to read them again.
         self._members: set[str] | None = None
         self._members_digest = 0
         # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
@@ -94,6 +98,7 @@ class GroupQuorum:
 
     @property
     def is_overdue(self) -> bool:
+        """Whether the quorum has been lost for longer than ``absence_s``, not counting jumps of the clock."""
         if not self.is_lost:
             return False
         skipped_ms = self._runtime.clock_steps.skipped_ms(self._absence_ms)
@@ -107,6 +112,7 @@ class GroupQuorum:
         with suppress(KeystoreError):
             if self._known.is_abandoned or self._home.is_alone():
                 return
+        # Expect one permanent machine other than this one. This machine adds to the count only if it is permanent.
         least = 1 if is_ephemeral(self._registry.certificate_of(self._runtime.node_id)) else 2
         self._known = replace(self._known, machines=max(self._known.machines, least))
         self._lose()
@@ -138,33 +144,46 @@ class GroupQuorum:
         self._runtime.incidents.report(IncidentKind.GROUPS_CUT_OFF, source="", reason=reason, always=True)
 
     def update(self, keepers: Iterable[str], *, is_confirmed: bool) -> None:
-        """Look at the registry again. ``is_confirmed`` says that a keeper has just reported a quorum."""
+        """Decide from the registry whether the quorum is lost or regained, and update the remembered mesh.
+
+        ``keepers`` are the current keepers' node ids. ``is_confirmed`` says that one has just reported a quorum.
+        """
         nodes = [node for node in self._registry.table.nodes.values() if not node.record.client]
         has_copy = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
         nodes = [node for node in nodes if not is_ephemeral(node.record.certificate)]
         active = [node.record for node in nodes if node.liveness is NodeStatus.ACTIVE and not node.has_left]
+        # Find the permanent machines that are up, those that are silent without having left, and those that are up and
+        # have the directory.
         up = {machine_of(record.node_id) for record in active}
         silent = {machine_of(node.record.node_id) for node in nodes if not node.has_left} - up
-        copies = {machine_of(record.node_id) for record in active if record.has_durable_groups}
+        with_copy = {machine_of(record.node_id) for record in active if record.has_durable_groups}
         known = self._known if self._members is None else self._known.among(self._members)
+        # To regain its quorum, the node needs most of the remembered machines and most of the remembered keepers.
         has_majority = 2 * len(up) > known.machines
-        has_keepers = not known.keepers or 2 * len(copies.intersection(known.keepers)) > len(known.keepers)
+        has_keepers = not known.keepers or 2 * len(with_copy.intersection(known.keepers)) > len(known.keepers)
         if self.is_lost and not (is_confirmed or (has_majority and has_keepers)):
             return
         # Machines that have just left still count after a restart: the whole mesh may be shutting down.
         names = tuple(sorted({machine_of(node.record.node_id) for node in nodes}))
+        # The quorum is lost if at least half of the machines are silent, or if no copy of the directory is up any more.
         if len(silent) >= max(len(up), 1) or (known.keepers and not has_copy):
             if len(names) >= known.machines:
                 self._known = replace(known, machines=len(names), names=names)
             self._lose()
         else:
-            kept = tuple(sorted(copies.intersection(map(machine_of, keepers))))
-            self._known = KnownMesh(len(names), names, kept, is_abandoned=known.is_abandoned and len(up) <= 1)
+            keeper_machines = tuple(sorted(with_copy.intersection(map(machine_of, keepers))))
+            self._known = KnownMesh(
+                len(names), names, keeper_machines, is_abandoned=known.is_abandoned and len(up) <= 1
+            )
             self._members = None
             self._members_digest = 0
 
     def save_soon(self, *, is_doubted: bool) -> None:
-        """Store what this node knows. A new node that has joined a minority must not rely on its keepers."""
+        """Store the remembered mesh in the background, if it has changed.
+
+        ``is_doubted`` means that this node is new, and may have joined a minority. The keepers are then left out, so
+        that the node does not rely on them after a restart.
+        """
         known = replace(self._known, keepers=()) if is_doubted else self._known
         if self._saved != known:
             self._saved = known

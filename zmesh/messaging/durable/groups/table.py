@@ -1,4 +1,9 @@
-"""The records of durable queue groups, and the rules for changing them. This module does no I/O."""
+"""The records of durable queue groups, and the rules for changing them. This module does no I/O.
+
+A group is a topic pattern with a queue name, such as ``("orders.*", "billing")``. A publisher stores one *copy* of each
+matching event for the group, and one of the group's members handles that copy. The *directory* is the replicated table
+of all groups.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +23,12 @@ Key = tuple[str, str]
 # At this interval, a group's record notes that a member is still present.
 SEEN_MS: Final = 3_600_000
 MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
-CLOCK_SKEW_MS: Final = 1000  # A group also gets others' waiting events from this long after it began.
-LOOP_PREFIX: Final = "@"  # The ``function`` of a loop begins with this, and has its command in place of a module.
+# A group that has split off also takes the old group's events from this long after its own start, because clocks
+# differ.
+CLOCK_SKEW_MS: Final = 1000
+# A subscriber may be a loop that reads a subscription, instead of a decorated function. The ``function`` field of its
+# group then begins with this prefix, and names the program's command in place of a module.
+LOOP_PREFIX: Final = "@"
 
 
 class GroupTable:
@@ -105,7 +114,11 @@ class GroupTable:
         return list(chosen.values())
 
     def missed(self, topic: str, served: Iterable[Key], published_ms: int) -> list[GroupQueue]:
-        """The queues that had begun when an event was published, but were not among the ``served`` ones."""
+        """Return the queues that existed when an event was published, but got no copy of it.
+
+        ``served`` are the queues that did get a copy. Their successors are not returned, because they inherit that
+        copy.
+        """
         heirs = [heir for key in served for heir in self.heirs(GroupQueue(*key))]
         groups = [self.records[key] for key in heirs if key in self.records]
         have_it = set(heirs) | {(group.successor, group.queue) for group in groups}
@@ -124,7 +137,7 @@ class GroupTable:
         return group.successor, group.queue
 
     def heirs(self, target: GroupQueue) -> Iterator[Key]:
-        """Yield the queues whose members may handle a stored copy, best first."""
+        """Yield the queues whose members may handle a stored copy: its own queue, then the chain of successors."""
         seen: dict[Key, None] = {}
         key: Key | None = (target.pattern, target.name)
         while key is not None and key not in seen:
@@ -136,7 +149,11 @@ class GroupTable:
             key = self.successor_of(key)
 
     def split_off(self, target: GroupQueue) -> list[QueueHeir]:
-        """The groups that get those events of a replaced group that do not match its last successor, oldest first."""
+        """Return the groups that share a replaced group's backlog with its last successor, oldest first.
+
+        For example, a deploy may split ``orders.*`` into ``orders.new`` and ``orders.paid``. Only one of them is the
+        successor. The other has *split off*, and gets its events among those that the successor does not match.
+        """
         group = self.records.get((target.pattern, target.name))
         if group is None or group.state is not GroupState.REPLACED or not (chain := list(self.heirs(target))):
             return []
@@ -170,10 +187,12 @@ class GroupTable:
                 known.successor == former_pattern or not self._is_served((known.successor, known.queue))
             )
             if not is_rollback:
-                # A loop that helps a decorated subscriber does not take its place.
+                # The group continues, and at most its function's name changes. A loop that joins the group of a
+                # decorated subscriber leaves that name as it is.
                 is_guest = own.function.startswith(LOOP_PREFIX) and known.function[:1] not in ("", LOOP_PREFIX)
                 renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
                 return [changed(known, now_ms, function=own.function)] if renamed and not is_guest else []
+        # The group is new, or begins again. Find the groups that it replaces, by the two cases in the class docstring.
         overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
         versions = [
             replace(old, function=own.function)  # ``confirm`` recognizes versions by their function.
@@ -202,7 +221,10 @@ class GroupTable:
                 yield other
 
     def confirm(self, key: Key, now_ms: int) -> list[DurableGroup]:
-        """The changes that say that a group has a running member."""
+        """Return the records to merge for a group that has a running member.
+
+        A group that counted as replaced or deleted is revived. Otherwise its ``seen_ms`` is refreshed, if that is due.
+        """
         group = self.records.get(key)
         if group is None:
             return []

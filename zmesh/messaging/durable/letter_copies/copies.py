@@ -1,4 +1,9 @@
-"""``LetterCopies``: a sender's copies of the dead letters that its messages have become on ephemeral machines."""
+"""``LetterCopies``: a sender's copies of the dead letters that its messages have become on ephemeral machines.
+
+A *dead letter* is a message that has failed for good, and is stored until an operator replays or purges it, which
+*resolves* it. An ephemeral machine may vanish with its disk. So it reports each of its dead letters, the *original*, to
+the sender (``reporter.py``), which makes a copy from the message that is still in its outbox.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ class LetterCopies:
         self._table = inbox.table
         self._copies: dict[LetterKey, LetterCopy] = {}
         self._is_loaded = False
+        # Maps each copy to the processes of the machine that has its original.
         self._originals: dict[LetterKey, Processes] = {}
         self._holders: dict[Processes, str] = {}  # These machines were last seen up. The values are their names.
         # Maps each copy that was replayed or purged to the node that has its original.
@@ -144,7 +150,7 @@ class LetterCopies:
         self._originals.pop(key, None)
 
     async def purge(self, letters: list[int] | None) -> int:
-        """Like ``DurableInbox.purge``, but None spares the hidden copies. Raises ``JournalError``."""
+        """Delete these dead letters, or with None, all except the hidden copies. Raises ``JournalError``."""
         async with self._lock:
             await self._load()
             if letters is None and self._copies:
@@ -154,7 +160,7 @@ class LetterCopies:
         return count
 
     def _resolve(self, letters: set[int]) -> None:
-        """Have the originals of deleted copies deleted too."""
+        """Forget the copies among these deleted dead letters, and tell their receivers to delete the originals."""
         for key, copy in list(self._copies.items()):
             if copy.letter in letters:
                 self._forget(key)

@@ -1,4 +1,8 @@
-"""The key under which both nodes know a dead letter."""
+"""Builds the ``LetterKey`` by which a sender and a receiver refer to the same dead letter.
+
+Each node numbers its own dead letters. So the key uses what both know of the failed message: its agent, its priority,
+its sequence number and its id.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from zmesh.messaging.protocol.durable.codec import LetterKey
 
 
 def key_in_span(stored: StoredSpan, number: int) -> LetterKey:
+    """Return the key of the message that has this sequence number within a stored span."""
     return LetterKey(stored.to_agent, stored.priority, number, next(stored.ids_from(number)))
 
 

@@ -1,4 +1,9 @@
-"""``LetterReporter``: tells senders about the dead letters of an ephemeral machine, so that they keep copies."""
+"""``LetterReporter``: tells senders about the dead letters of an ephemeral machine, so that they keep copies.
+
+An ephemeral machine may vanish with its disk, and with the dead letters (failed messages) on it. A dead letter is
+*resolved* when it is purged, or has ended after a replay. The sender's copy is then deleted. ``copies.py`` is the
+sender's side.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,8 @@ class ReportedLetters:
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
-        self.incarnation = 0  # This process of the sender has been sent the reports.
+        # The reports were sent to this incarnation of the sender. After a restart, the sender needs them again.
+        self.incarnation = 0
         self.unresolved: dict[LetterKey, LetterReport] = {}  # These are dead letters, or were replayed and still wait.
         self.unanswered: dict[LetterKey, LetterReport] = {}
         self.copied: set[LetterKey] = set()
@@ -101,7 +107,9 @@ class LetterReporter:
                 if sender.unresolved.pop(key, None) is not None:
                     obsolete.add(key)
             elif key not in sender.unresolved and _is_resolution(sender.unanswered.get(key)):
-                continue  # The answer is to the earlier report of the failure.
+                # This answers the earlier report of the failure. The report that the letter is resolved still needs its
+                # answer.
+                continue
             elif answer.state is LetterState.COPIED and key in sender.unresolved:
                 sender.copied.add(key)
             sender.unanswered.pop(key, None)

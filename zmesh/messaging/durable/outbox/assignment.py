@@ -1,4 +1,8 @@
-"""``Assigner``: moves the messages of the outbox to the agents that take them, or out of the outbox."""
+"""``Assigner``: moves the messages of the outbox to the agents that take them, or out of the outbox.
+
+A *work item* is a message that any of several agents may handle. A queue group's *backlog* is its events that have no
+member yet, and the backlog's *heirs* are the groups whose members may take them (``groups/backlogs.py``).
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,8 @@ class Assigner:
         self._renumberer = renumberer
         self.backlogs = QueueBacklogs(spans, shipper, locator)
         self.is_closed = False
-        self._removal = asyncio.Lock()  # While it is held, no work is assigned.
+        # ``holding`` and ``paused`` take this lock. No work is assigned while it is locked.
+        self._removal = asyncio.Lock()
         self._ack_arrived = asyncio.Event()
         self._is_assigning = False  # The task of ``_assign`` is running.
         self._is_assignment_due = False
@@ -84,6 +89,7 @@ class Assigner:
         self._ack_arrived.set()
 
     def is_away(self, agent_id: int) -> bool:
+        """Whether an agent is not known to be present, for any reason."""
         return self._locator.reachability(agent_id) is not Reachability.PRESENT
 
     async def drain_and_transfer(self) -> None:
@@ -148,7 +154,9 @@ class Assigner:
         """Replace rows of a backlog by their copies for members in one transaction, and ship those."""
 
         def committed(done: Done[None], _: None, error: Exception | None) -> None:
-            if error is None:  # This must not wait for the task, because later commits have higher numbers.
+            # Update the state in this callback, not after the await below. Otherwise a later commit, whose messages
+            # have higher numbers, could be shipped first.
+            if error is None:
                 for stored, copy in moves:
                     self._spans.held_bytes += copy.payload_bytes
                     self._shipper.receipts.move(sent_span(stored), self._shipper.add(copy))
@@ -248,7 +256,7 @@ class Assigner:
 
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[list[StoredSpan]]:
-        """Assign nothing while the block runs. Yields the spans that present agents may get nevertheless."""
+        """Suspend assignments during the block. Yields the unacknowledged spans that may still reach their agents."""
         async with self._removal:
             try:
                 await self._wait_for_assignments()
@@ -275,4 +283,5 @@ class Assigner:
             await self._ack_arrived.wait()
 
     def _gets_nothing(self, agent_id: int) -> bool:
+        """Whether nothing is being delivered to an agent, because it is absent or its node's batches are withheld."""
         return self.is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.withheld

@@ -1,4 +1,14 @@
-"""``KeptMessages``: messages that stay in the outbox, because only an ephemeral machine has stored them."""
+"""``KeptMessages``: messages that stay in the outbox, because only an ephemeral machine has stored them.
+
+A sender normally deletes a message once the receiving node has stored it. An ephemeral machine may vanish with its
+disk, so the sender *keeps* the message until it has ended, for example by being handled. The ephemeral node is the
+*holder*. A sequence (the messages to one agent at one priority) with kept messages can be:
+
+- *stranded*: its holder is down, or its agent is now on another node.
+- *lost*: it has stayed stranded, or its node has reported that it lacks the messages. ``bookmarks/recovery.py`` then
+  decides what to send again.
+- *unobserved*: it was restored from the journal, and the holder has not reported its progress to this process.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +31,8 @@ from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.work_queue import ABSENT_S
 from zmesh.messaging.runtime import NodeRuntime
 
-# The node's last reports may arrive after the news that its agent has gone, so its messages are resent only after this.
+# A stranded sequence counts as lost only after this time, because the holder's last reports may arrive after the news
+# that its agent has gone.
 LAST_REPORTS_S: Final = ABSENT_S
 # A node that leaves waits this long for acks about kept messages. That suffices for a receiver without a backlog.
 LAST_ACKS_S: Final = 1.0
@@ -61,6 +72,8 @@ class KeptMessages:
 
     def restore(self, rows: list[StoredSpan]) -> list[StoredSpan]:
         """Track the spans that an earlier process has left with their holders. Returns the others."""
+        # ``store_progress`` has written the holder's name into the last kept row of each sequence. That row and all
+        # before it are kept messages.
         marks = {(each.to_agent, each.priority): each for each in rows if each.node and not each.target}
         others = []
         for stored in rows:
@@ -77,6 +90,7 @@ class KeptMessages:
         return others
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Mark the sequences as observed whose holder reports progress in this ack."""
         for position in ack.ended:
             sequence = position.to_agent, position.priority
             # A new machine with the holder's name reports 0.
@@ -105,7 +119,10 @@ class KeptMessages:
     # -- when a holder is lost -----------------------------------------------------------------------------------------
 
     def find_stranded(self, now: float) -> None:
-        """Add a sequence to ``lost`` once when its holder is gone, and once when its agent has another node."""
+        """Add the sequences that have been stranded for long enough to ``lost``.
+
+        A sequence is added once when its holder is gone, and once more when its agent appears on another node.
+        """
         before = self._lost_at
         self._lost_at = {}
         for sequence in self._spans.kept:
@@ -129,7 +146,7 @@ class KeptMessages:
         return home is not None or not self._locator.is_up(holder)
 
     def is_still_lost(self, sequence: OutboxKey) -> bool:
-        """Check a lost sequence again, because a new node may only have been slow to discover the holder."""
+        """Check a lost sequence again. If this node has just started, it may only have been slow to find the holder."""
         return self.lost[sequence] is not None or self._is_stranded(sequence)
 
     def end_up_to(self, sequence: OutboxKey, last: int) -> None:
@@ -147,7 +164,7 @@ class KeptMessages:
             self._shipper.apply(self._machine.gap(self._runtime.clock(), home, *sequence, 0))
 
     def postpone(self, sequence: OutboxKey) -> None:
-        """Leave a lost sequence with its holder, which may only be cut off."""
+        """Stop treating a sequence as lost for now, because its holder may only be temporarily unreachable."""
         del self.lost[sequence]
 
     # -- when this node leaves -----------------------------------------------------------------------------------------
@@ -187,6 +204,7 @@ class KeptMessages:
                 rest = next(self._work.unfinished_parts(span), span)
                 if rest.first > span.first:
                     firsts[stored.row] = rest.first
+        # Clear the holder names that an earlier process has written, then set the current ones.
         holders = {self._spans.stored[span].row: "" for span in self._marked if span in self._spans.stored}
         for spans in self._spans.kept.values():
             last = self._spans.stored[next(reversed(spans))]

@@ -2,6 +2,10 @@
 
 The path of a message is ``DurableOutbox.submit``, ``store`` at the end of the tick, ``_committed`` after the fsync,
 and then ``shipping.py``. The receiver's answers come back through ``DurableOutbox.receive_ack``.
+
+A *tick* is one iteration of the event loop. Messages are numbered within a *sequence*, the messages to one agent at one
+priority. Consecutive messages share a row of the journal, and are called a *span*. A *work item* is a message with a
+*target* (a capability or a queue group), which any of several agents may handle.
 """
 
 from __future__ import annotations
@@ -42,8 +46,9 @@ from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import EventId, SendOptions
 
-# New events wait at most this long for a short backlog to be assigned. A busy publisher's backlog would otherwise never
-# end, and each event would be written twice.
+# If a queue group's backlog is short, new events wait up to this long for it to empty, so that they can go directly to
+# a member. Otherwise a busy publisher's backlog would never empty, and each event would be written twice: into the
+# backlog, and then for a member.
 CATCH_UP_S: Final = 0.05
 
 
@@ -314,7 +319,9 @@ class DurableOutbox:
             self._commit(submitted)
 
     def _commit(self, submitted: list[SubmittedSpan]) -> None:
+        """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
         events = [each.stored for each in submitted if each.options and is_queue(each.stored.target)]
+        # Release all reservations first, so that each span is checked only against the spans before it.
         for stored in events:
             self._backlog.unreserve(stored.to_agent, len(stored.senders))
         for stored in events:
@@ -422,7 +429,10 @@ class DurableOutbox:
     # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
 
     def hand_out(self, submitted: SubmittedSpan) -> SpanProgress:
-        """Give a diverted span its numbers and ids. Its payloads count against the limit until ``count_bytes``."""
+        """Give numbers and ids to a span that ``divert`` has taken, and return the progress for its receipts.
+
+        The payloads count against the outbox's limit until the caller subtracts them with ``count_bytes``.
+        """
         stored = submitted.stored
         if stored.target:
             self._backlog.unreserve(stored.to_agent, len(stored.senders))
@@ -533,7 +543,7 @@ class DurableOutbox:
                 yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 
     def count_unstored(self) -> int:
-        """How many messages no other node that is up has stored."""
+        """Count the messages that depend on this node, because no other running node has stored them."""
         spans = self._spans.stored
         alone = (span for span in spans if span not in self._backlog.assigned or not self._is_elsewhere(span.to_agent))
         waiting = (backlog.count for (address, _), backlog in self.backlogs.all.items() if address != HELD)

@@ -1,4 +1,8 @@
-"""Sends the committed spans of the outbox to the nodes of their agents, until those nodes have acknowledged them."""
+"""Sends the committed spans of the outbox to the nodes of their agents, until those nodes have acknowledged them.
+
+A *span* is a run of consecutive messages to one agent, which share a row of the journal. A *batch* is the spans that
+are sent to a node together.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,8 @@ from zmesh.messaging.protocol.frames import GroupState, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
-# A server gives senders this long to take back their messages for a node of an earlier version.
+# A node before version 0.8 would take this node for the sender of the messages that it delivers for others
+# (``forwarding/``). The real senders get this long to take such messages back, which is called a recall.
 RECALL_S: Final = 5.0
 
 
@@ -99,6 +104,7 @@ class Shipper:
         self._queues: dict[str, DurableBatchQueue] = {}
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
+        # This is set once the outbox has had a span that another node originally sent.
         self._has_others_work = False
         self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed without a recall.
         self.recalled_at = 0.0
@@ -280,6 +286,7 @@ class Shipper:
         return node_id in self.withheld
 
     async def _resume_later(self, node_id: str) -> None:
+        """Send the withheld batches once ``RECALL_S`` has passed without a recall."""
         recalled_at = None
         while recalled_at != self.recalled_at:
             recalled_at = self.recalled_at
@@ -368,6 +375,7 @@ class Shipper:
                 self._drop_damaged(span, after, stored)
                 continue
             self.receipts.sent(span)
+            # ``after`` names the preceding message. Skip over damaged spans, or the receiver would see a gap.
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
@@ -411,9 +419,10 @@ class Shipper:
 
 
 def _parts_to_resend(stored: StoredSpan, payloads: list[bytes]) -> Iterator[StoredSpan]:
-    """Skip the messages that have ended, and give each attempted one a span of its own, which carries its count.
+    """Split a span for resending, and leave out the messages that have ended.
 
-    The last message is always sent, because its acknowledgement stands for the span.
+    A message that was attempted gets a span of its own, which carries its number of attempts. The last message is
+    always sent, because its acknowledgement stands for the whole span.
     """
     first = stored.first
     for number, attempts in sorted(stored.attempts.items()):

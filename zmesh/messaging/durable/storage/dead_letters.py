@@ -1,4 +1,9 @@
-"""The table of dead letters: messages that no handler could handle, kept with the reason for later inspection."""
+"""The table of dead letters: messages that no handler could handle, kept with the reason for later inspection.
+
+Each dead letter has a number of its own, in the column ``letter``. The columns ``row``, ``head`` and ``payload`` hold
+the message as the inbox stores it (``rows.py``), so a replay can put it back unchanged. ``failure`` holds the error,
+its time and the number of attempts. A row with a wrong checksum is *set aside*: it is moved to the table ``damaged``.
+"""
 
 from __future__ import annotations
 
@@ -63,10 +68,12 @@ class DeadLetterTable:
     def add(
         self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
     ) -> int:
-        """Store a message with its row in the inbox. Returns its number. Beyond the limit, the oldest is deleted.
+        """Store a message as a dead letter, and return the letter's number. Beyond the limit, the oldest is deleted.
 
-        A message without attempts was refused. It is dropped if there is no room, and 0 is returned: whoever may not
-        send must neither fill the disk, nor push out other letters.
+        ``row`` is the row number that the message has in the inbox.
+
+        A failure with 0 attempts means that the message was refused. If there is no room, such a message is dropped,
+        and 0 is returned. Otherwise an unauthorized sender could fill the disk, or push out other dead letters.
         """
         if failure.attempts:
             self._taken = None
@@ -96,6 +103,7 @@ class DeadLetterTable:
         return self._last
 
     def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
+        """Return whether a refused message of ``size`` bytes fits. If it does, add it to the cached totals."""
         query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
         count, taken = self._taken or connection.execute(query).fetchone()
         has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES

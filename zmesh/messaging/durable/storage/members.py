@@ -27,10 +27,15 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
 
 
 class MemberTable:
-    """Who gets this node's durable publications, in rows of ``meta``.
+    """Stores who gets this node's durable publications, in the journal's key-value table ``meta``.
 
-    Each group and queue has a row with its known members, and each record of the directory of durable groups has one.
-    Earlier versions ignore the latter. Loading blocks. A damaged row is reported and deleted.
+    There are two kinds of row:
+
+    - ``members:<group><NUL><queue>`` lists the known members of a group, or of one of its queues.
+    - ``group:<pattern><NUL><queue>`` holds one record of the mesh's directory of durable queue groups. Earlier versions
+      ignore these rows.
+
+    The methods that load rows block. They report and delete any damaged row.
     """
 
     def __init__(self, journal: MessageJournal) -> None:

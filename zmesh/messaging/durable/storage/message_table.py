@@ -6,6 +6,10 @@ sequence, and "epoch" for the id of the process that numbered its messages, the 
 The last number outlives the messages of its sequence: if a number were used twice, the receiver would drop the second
 message as a duplicate. So the last numbers are stored in two tables, and each row has a checksum: a damaged row is
 restored from the other table.
+
+A sequence has a *key* and an *id*. The key is its agent and priority as bytes, which in the inbox follow the id of the
+sender's journal. The id is a small integer that forms the upper bits of the sequence's row numbers: ``row = id <<
+NUMBER_BITS | message number``.
 """
 
 from __future__ import annotations
@@ -77,9 +81,10 @@ class MessageJournal(Protocol):
 
 
 class ProducerTable:
-    """The ``ProducerHistory`` of a table's sequences: a row of ``meta`` for each.
+    """Stores which producer has numbered which messages of each sequence (``ProducerHistory``).
 
-    Creating this blocks, as it reads them.
+    Each sequence has a row in the table ``meta``, named ``epochs:<table>:<key in hexadecimal>``. The constructor blocks
+    while it reads those rows.
     """
 
     def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers) -> None:
@@ -87,8 +92,10 @@ class ProducerTable:
         self._prefix = f"epochs:{table}:"
         self._sequences = sequences
         journal.run(self._load)
+        # The histories of these sequences have changes that are not committed yet.
         self._unsaved: dict[bytes, None] = {}
-        # The next ``store`` writes these of the unsaved sequences.
+        # This is the subset of ``_unsaved`` that has had new spans since the last call of ``store``. The next call
+        # writes their histories in the same transaction as the spans.
         self._to_write: dict[bytes, None] = {}
 
     def _load(self, connection: sqlite3.Connection) -> None:
@@ -177,10 +184,11 @@ class MessageTable:
         self.sequences.read(connection)
 
     def ids_of(self, keys: Sequence[bytes]) -> list[int]:
-        """The ids under which these sequences can store rows now. Raises ``JournalError``.
+        """Return the id for each sequence key, and assign ids where necessary. Raises ``JournalError``.
 
-        Rows have room for ``MAX_SEQUENCES`` ids. Once all are taken, sequences without rows move to higher ids, where
-        they keep their last numbers. Only then does this block, for the commit that moves sequences.
+        Only ids up to ``MAX_SEQUENCES`` fit into a row number. Once all are taken, ids are recycled: sequences without
+        rows get ids above that limit, which preserves their last numbers and frees their old ids. This method blocks
+        only to commit such changes of ids.
         """
         sequences = self.sequences
         ids = []
@@ -200,6 +208,7 @@ class MessageTable:
         return ids
 
     def _free_more_ids(self, needed: Container[bytes]) -> None:
+        """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
         idle = self.journal.run(partial(self._idle_ids, needed))
         keys = filter(None, map(self.sequences.key_of, idle))
         self.sequences.move(self.journal, {key: new for new, key in enumerate(keys, self.sequences.next_id)})

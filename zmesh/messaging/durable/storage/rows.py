@@ -1,5 +1,8 @@
 """``StoredSpan``, and how it is stored in the three columns of a row: (row, head, payload).
 
+A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is a run of consecutive
+messages of a sequence. ``row`` is the span's primary key, ``head`` its metadata, and ``payload`` its contents.
+
 SQLite does not check the contents of its pages, so each row has checksums. The head has all fields of a span, and the
 payload's length and CRC-32. The head's own CRC-32 also covers the row's number, and so detects a row in the wrong
 place. A span can be checked without reading its payload. (The fields have no columns of their own: the checksum needs
@@ -8,22 +11,25 @@ them packed anyway, and SQLite binds three values faster than twelve.)
 A row's number has the sequence in its upper bits and the number of its last message in the lower ones. So the rows of
 a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have ended.
 
-The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array: then the
-byte of the message type includes ``SEVERAL``, and four bytes with their count precede the strings. If that byte also
-includes ``MIXED``, the agents that sent them follow, with eight bytes each. Files of version 1 have only rows of one
-message.
+The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array. Files of
+version 1 have only rows of one message.
 
-The strings of a head are the id of its first message, and ``from_node`` in the inbox, or ``target`` in the outbox.
+A head has the following parts, in this order. Flags in the byte of the message type say which optional parts exist.
 
-From version 3 on, the last string may continue after a NUL: with ``REASSIGNABLE`` if the sender keeps a copy,
-and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers of a
-trace, and four bytes with their length.
+- The fixed-size fields (``_FIELDS``).
+- With the flag ``SEVERAL``: the number of messages, in four bytes.
+- With the flag ``MIXED``: the sending agent of each message, in eight bytes each.
+- The id of the first message.
+- ``from_node`` in the inbox, or ``target`` in the outbox. From version 3 on, this string may continue with a NUL, the
+  character ``REASSIGNABLE`` if the sender keeps a copy, and the group to which the messages were published.
+- With the flag ``TRACED`` (version 3): the headers of a trace, then their length in four bytes.
+- With the flag ``EXTENDED`` (version 4): a MessagePack array, then its length in four bytes.
+- The head's CRC-32.
 
-From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array, and four bytes with its
-length. The array has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts`` and
-``is_poison_candidate``. A count of -1 in the table ``attempts`` marks a message that has ended.
+The array of ``EXTENDED`` has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts``
+and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES.
 
-From version 5 on, that array ends with the encoding, unless it is BYTES.
+From version 4 on, a count of -1 in the table ``attempts`` marks a message that has ended.
 """
 
 from __future__ import annotations
@@ -43,6 +49,7 @@ from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 
 NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
+# If ``StoredSpan.follows`` has this value, the span is stored whatever its sequence's last number is.
 UNCHECKED: Final = (1 << 64) - 1
 CHECKSUM_BYTES: Final = 4
 
@@ -83,7 +90,8 @@ class StoredSpan(Struct):
     node: str = ""  # Work items and kept messages in the outbox, and unsent dead letters, name the agent's node.
     origin: str = ""  # If another node has taken the work over, this names the original sender's node.
     earlier_attempts: int = 0  # A span of a single message has had this many attempts at other agents.
-    is_poison_candidate: bool = False  # A node was lost while it had these messages.
+    # A node was lost while it had these messages, so one of them may have crashed that node.
+    is_poison_candidate: bool = False
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
     expires_at: float | None = None  # ``expiry.py`` converts ``expires_ms`` to the lease clock (not stored).
@@ -280,10 +288,10 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
     body = head[:-CHECKSUM_BYTES]
     if crc32(body) != int.from_bytes(head[-CHECKSUM_BYTES:], "little"):
         return None
-    own, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, length = (
+    stored_row, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, id_length = (
         _FIELDS.unpack_from(body)
     )
-    if own != row:
+    if stored_row != row:
         return None
     at = _FIELDS.size
     count = 1
@@ -304,7 +312,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         trace = _trace_decoder.decode(tail)
     producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
     last = number_of(row)
-    from_node, _, marks = body[at + length :].decode().partition(_MARKS)
+    from_node, _, marks = body[at + id_length :].decode().partition(_MARKS)
     return StoredSpan(
         to_agent,
         priority,
@@ -312,7 +320,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         last,
         senders,
         kind & ~(SEVERAL | MIXED | TRACED | EXTENDED),
-        body[at : at + length].decode(),
+        body[at : at + id_length].decode(),
         sent_ms,
         expires_ms,
         None,

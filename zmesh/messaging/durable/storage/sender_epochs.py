@@ -23,7 +23,11 @@ _AFTER: Final = itemgetter(1)
 
 
 class ProducerHistory:
-    """The producers of one sequence. ``starts`` lists (producer id, number before its first message), in order."""
+    """The producers of one sequence. ``starts`` lists (producer id, number before its first message), in order.
+
+    For example, ``[(7, 0), (9, 40)]`` means that producer 7 numbered the messages 1 to 40, and producer 9 all later
+    ones.
+    """
 
     __slots__ = ("starts",)
 
@@ -44,10 +48,11 @@ class ProducerHistory:
             return False
         elif after:
             starts.append((UNKNOWN, 0))
-        # Drop producers whose messages could not be stored.
+        # Drop the entries that begin at or after this point. Their messages could not be stored.
         del starts[bisect_left(starts, after, key=_AFTER) :]
         if not starts or _PRODUCER_ID(starts[-1]) != producer_id:
             starts.append((producer_id, after))
+        # Keep the producer of the message ``oldest``, all later producers, and ``SPARE_PRODUCERS`` earlier ones.
         del starts[: max(0, bisect_left(starts, oldest, key=_AFTER) - 1 - SPARE_PRODUCERS)]
         return True
 

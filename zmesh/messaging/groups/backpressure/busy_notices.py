@@ -1,4 +1,8 @@
-"""Tells publishers that this node is working, while its handlers keep the event loop from sending acknowledgements."""
+"""Tells publishers that this node is working, while its handlers keep the event loop from sending acknowledgements.
+
+A publisher stops waiting for a node that acknowledges nothing for several seconds. A ``BusyNotice`` tells the publisher
+that the node is only slow.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,8 @@ from zmesh.messaging.protocol.topic_codec import BusyNotice
 from zmesh.messaging.runtime import NodeRuntime
 
 NOTICE_INTERVAL_S: Final = 1.0
-# Reading the clock for each message would slow fast handlers. A chunk that takes less than ``FAST_CHUNK_S`` is
-# therefore followed by a larger one.
+# Reading the clock for each message would slow fast handlers, so it is read only between chunks of messages. A chunk
+# that takes less than ``FAST_CHUNK_S`` is followed by a larger one. After a slower chunk, the size returns to 1.
 FAST_CHUNK_S: Final = 0.05
 CHUNK_GROWTH: Final = 16
 MAX_CHUNK_MESSAGES: Final = 256
@@ -36,7 +40,8 @@ class BusyNotices:
         self._links = links
         self._unicast = unicast
         self._publishers = publishers
-        # The owner sets this when a frame arrives, and resets it once the event loop runs its timers again.
+        # The next notice is due at this time. The object's owner sets the time when a frame arrives, and resets it to
+        # infinity once the event loop runs its timers again.
         self.due_at = inf
 
     def send(self, now: float) -> None:

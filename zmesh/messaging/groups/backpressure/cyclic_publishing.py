@@ -1,4 +1,9 @@
-"""Backpressure for a handler that publishes to a topic which its own agent receives."""
+"""Backpressure for a handler that publishes to a topic which its own agent receives.
+
+A publisher normally waits for *credit*, which subscribers return as they handle its messages. If the publisher is
+itself the handler of a subscriber, that can deadlock: the handler waits for its own backlog to shrink, and the backlog
+waits for the handler. Two such handlers on different nodes can block each other in the same way.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +27,10 @@ RETURN_CREDIT_S: Final = 0.05
 class CyclicPublishers:
     """Keeps subscribers that publish from waiting for themselves, or for each other.
 
-    Such a handler ignores the backlog of local subscribers and the throttles, within the limit of ``CycleLimiter``. It
-    still waits for the acknowledgements of other nodes. Their subscribers may be waiting for this node in turn, so
-    they get their credit back meanwhile. All other publishers keep their backpressure.
+    A handler in such a cycle does not wait for local subscribers, or for the rate limits of slow subscribers
+    (``throttles.py``), as long as the backlog stays within the limit of ``CycleLimiter``. It still waits for the
+    acknowledgements of other nodes. Handlers on those nodes may be waiting for this node in turn, so this node returns
+    their credit early. All other publishers get normal backpressure.
     """
 
     def __init__(self, plane: DataPlane, members: LocalMembers, limiter: CycleLimiter) -> None:
@@ -39,7 +45,8 @@ class CyclicPublishers:
         if sender is None:
             await topic.wait_for_room(size, priority)
             return
-        # Urgent messages first use their reserve. A handler's own message counts only once the handler has suspended.
+        # Urgent messages first use the topic's reserve of credit. The check for a cycle is repeated during the wait,
+        # because the message that is being handled counts as backlog only once its handler has suspended.
         consumer = None if priority >= HIGH and topic.has_reserve else self._consumer_in_cycle(sender, topic)
         while consumer is None:
             if await wait_unless(_wait(topic, size, priority), lambda: bool(self._consumer_in_cycle(sender, topic))):
@@ -51,7 +58,7 @@ class CyclicPublishers:
             await self._wait_in_cycle(sender, consumer, topic)
 
     def _consumer_in_cycle(self, sender: Mailbox, topic: PublishedTopic) -> Consumer | None:
-        """Return the agent's account if its unhandled messages can block the topic."""
+        """Return the ``Consumer`` of the publishing agent if its own unhandled messages can block the topic."""
         consumer = self._members.slow_consumers.get(sender.agent_id)
         if consumer is None or not consumer.credits_held:
             return None
@@ -91,7 +98,10 @@ class CyclicPublishers:
         return max(_own_backlog_bytes(sender, consumer, topic), others, topic.throttled_backlog_bytes)
 
     def _receivers(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> list[AgentLocation]:
-        """Only the agent's own backlog can cause a deadlock, because other subscribers are skipped if they stall."""
+        """Return the agents that the handler waits for, for deadlock detection: its own agent, or none.
+
+        Other subscribers cannot cause a deadlock, because they are skipped if they stall.
+        """
         if _own_backlog_bytes(sender, consumer, topic) < self._limiter.limit_bytes:
             return []
         return [AgentLocation(self._runtime.node_id, sender.agent_id)]
@@ -101,6 +111,7 @@ class CyclicPublishers:
         consumer.progress_at = consumer.worked_at = self._runtime.clock()
 
     def _return_credit_to_peers(self, consumer: Consumer, topic: PublishedTopic) -> None:
+        """Return credit early to the other nodes that both publish and receive this topic."""
         for source, credit in list(consumer.credits_held.items()):
             node_id = source.origin.node_id
             is_receiver = topic.origin.group is None or node_id in topic.machine.subscribers

@@ -1,4 +1,4 @@
-"""``Linger``: lets a leaving node wait for subscribers that a short outage has cut off."""
+"""``Linger``: lets a leaving node wait for subscribers that are briefly unreachable."""
 
 from __future__ import annotations
 
@@ -24,17 +24,20 @@ POLL_S: Final = 0.02
 class Linger:
     """Keeps the last events of a script from being lost, like the option ``LINGER`` of a ZeroMQ socket.
 
-    A leaving node waits while a peer that was cut off has not confirmed its events, until ``MAX_OUTAGE_S`` after the
-    outage was noticed. It does not wait for a peer that has left, or whose process is known to have ended.
+    A node that is shutting down waits while an unreachable peer has not acknowledged the events published to it. The
+    wait ends at most ``MAX_OUTAGE_S`` after the outage was noticed. The node does not wait for a peer that has left, or
+    whose process is known to have ended.
     """
 
     def __init__(self, plane: DataPlane, publisher: Publisher, queues: Queues, away: Collection[str]) -> None:
+        """``away`` is a live view of the peers that have been declared dead or have left."""
         self._runtime = plane.runtime
         self._links = plane.links
         self._publisher = publisher
         self._queues = queues
         self._away = away
-        # An entry stays when its peer returns, because the peer has yet to request what it has missed.
+        # Maps each peer that has had an outage to the end of the wait for it. An entry stays when the peer returns,
+        # because the peer has yet to request what it has missed.
         self._wait_until: dict[str, float] = {}
         # All waits of one shutdown end at this time, however often a peer comes and goes.
         self._deadline = inf
@@ -69,12 +72,14 @@ class Linger:
                 )
 
     def _unconfirmed(self) -> Counter[str]:
+        """Count, for each peer, the published events that it has not acknowledged."""
         counts = self._queues.unconfirmed()
         for node_id, _, numbers in self._publisher.unconfirmed():
             counts[node_id] += len(numbers)
         return counts
 
     def _is_awaited(self, node_id: str) -> bool:
+        """Whether to keep waiting for a peer, because its outage is recent or its connection is being restored."""
         if self._runtime.clock() < self._wait_until.get(node_id, -inf):
             return True
         # A peer's connection can break before the peer is declared dead.
@@ -82,6 +87,7 @@ class Linger:
         return node_id not in self._away and link is not None and link.connection.is_reconnecting
 
     def _is_cut_off(self, node_id: str) -> bool:
+        """Whether an outage is the reason for a peer's unacknowledged events, which then count as lost."""
         if node_id in self._away:
             return node_id in self._wait_until
         # A peer that has returned during the wait may not have had the time to catch up.

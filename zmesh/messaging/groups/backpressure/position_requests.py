@@ -12,11 +12,15 @@ from zmesh.messaging.runtime import NodeRuntime
 
 
 class PositionRequests:
-    """Keeps shared acknowledgements from slowing down a publisher that waits for a receipt or for credit.
+    """Keeps delayed acknowledgements from slowing down a publisher that waits for a receipt or for credit.
 
-    A subscriber acknowledges a stream of small frames only once per ``SHARED_ACK_S``. After a TAIL, it reports its
-    positions promptly for ``PROMPT_POSITIONS_S``, in all topics of that publisher. So even a publisher that awaits each
-    receipt asks only a few times per second.
+    A subscriber acknowledges messages by reporting its *position*, the number of the next message that it expects.
+    During a stream of small frames, it does so only once per ``SHARED_ACK_S``, so that many frames share one
+    acknowledgement.
+
+    A waiting publisher sends the control message TAIL. The subscriber then reports without delay for
+    ``PROMPT_POSITIONS_S``, in all topics of that publisher. So even a publisher that awaits each receipt has to ask
+    only a few times per second.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
@@ -29,6 +33,7 @@ class PositionRequests:
         self._ask_again_at = -inf
 
     def frames_published(self, now: float, count: int = 1) -> None:
+        """Record whether frames follow each other so closely that subscribers may delay their acknowledgements."""
         # The factor allows for frames that arrive closer together than they were sent.
         self._is_streaming = count > 1 or now - self._published_at < 2 * SHARED_ACK_S
         self._published_at = now
@@ -46,6 +51,7 @@ class PositionRequests:
                 continue
             if subscriber.position < machine.next_record and not (subscriber.is_invited or subscriber.lagging):
                 self._asked[node_id] = None
-                # A higher number than the subscriber's own would make it request frames that are still in transit.
+                # Send the subscriber's known position. A higher number would make it request frames that are still in
+                # transit.
                 tail = TopicControl(TopicControlKind.TAIL, topic, self._runtime.incarnation, subscriber.position)
                 self._links.link_to_node(node_id).add_topic_control(tail)

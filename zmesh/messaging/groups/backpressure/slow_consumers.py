@@ -1,4 +1,9 @@
-"""Detects slow subscribers, so that one stuck agent does not stall its whole group."""
+"""Detects slow subscribers, so that one stuck agent does not stall its whole group.
+
+A publisher may have one *window* of bytes outstanding. Each message uses *credit* from that window, which returns when
+the message is handled. To *waive* credit is to return it before then. An agent's *backlog* is what it has received but
+not handled.
+"""
 
 from __future__ import annotations
 
@@ -106,8 +111,8 @@ class Consumer:
         self.released_bytes = self.checked_bytes = 0
         # The agent last released credit, or began to have a backlog, at this time.
         self.progress_at = 0.0
-        # The agent last finished a message at this time, or was within its usual time for one. A loop over a topic
-        # releases credit only once per batch.
+        # The agent was last known to be working at this time: it finished a message, or had not yet exceeded its usual
+        # time for one. ``progress_at`` is not enough, because a loop over a topic releases credit only once per batch.
         self.worked_at = -inf
         # The agent last finished a message, or began to have a backlog, at this time.
         self.message_began_at = 0.0
@@ -116,7 +121,8 @@ class Consumer:
         self._forget_slowest_at_bytes = 0
         # This many measurements in a row have shown a pace at which the backlog takes longer than publishers wait.
         self.slow_measurements = 0
-        # A message waits about this long. To measure that, the end of the backlog is marked, until it is reached.
+        # A message waits about this long in the backlog. ``measure`` marks the current end of the backlog, and times
+        # how long the agent takes to reach that mark.
         self.delay_s = 0.0
         self._marked_at = 0.0
         self._marked_bytes = 0
@@ -143,6 +149,7 @@ class Consumer:
     def measure(self, now: float) -> None:
         """Update the times. Doing that periodically saves reading the clock for each message."""
         if self.released_bytes != self.checked_bytes:
+            # Estimate how long the backlog will take at the pace since the last progress.
             backlog_s = (now - self.progress_at) * self.held_bytes / (self.released_bytes - self.checked_bytes)
             if backlog_s > LAG_LIMIT_S:
                 self.slow_measurements += 1
@@ -152,7 +159,8 @@ class Consumer:
             self.checked_bytes = self.released_bytes
             self.progress_at = now
         elif now + LAG_LIMIT_S < self.message_began_at + min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S):
-            # A throttle outlasts the last sign of work by ``LAG_LIMIT_S``.
+            # The current message is still within its usual time, so the agent counts as working. This stops
+            # ``LAG_LIMIT_S`` early, because a throttle lasts that long after the last sign of work.
             self.worked_at = now
         if self.released_bytes < self._marked_bytes:
             self.delay_s = max(self.delay_s, now - self._marked_at)
@@ -320,6 +328,7 @@ class SlowConsumers:
         return self._check_at if self.holding else inf
 
     def _check(self, consumer: Consumer, now: float) -> None:
+        """Report an agent that is stalling a publisher, and mark it as a slow consumer if it may be skipped."""
         credits_held = consumer.credits_held.items()
         late = [(source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)]
         if not consumer.held_bytes:

@@ -1,4 +1,10 @@
-"""The subscriber's side of throttling: tells publishers that a slow agent is working (docs/design/09-groups.md)."""
+"""The subscriber's side of throttling: tells publishers that a slow agent is working (docs/design/09-groups.md).
+
+A publisher stops waiting for a subscriber that keeps its flow control window full for too long, and the subscriber then
+misses messages. A *throttle* prevents that for an agent that is slow but working. Whenever the agent makes progress,
+its node sends the publisher an *allowance*: the number of further bytes that it may publish. ``throttles.py`` is the
+publisher's side.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +57,11 @@ class _SlowAgent(Struct):
     consumer: Consumer
     # The throttles keep the backlog at this size. They end if it shrinks to half of that.
     wanted_bytes: int
-    # Publishers know of the progress up to this time, when the agent had handled this many bytes in all.
+    # The last report to the publishers covered the progress up to ``reported_at``. The agent had then handled
+    # ``reported_bytes`` in total.
     reported_at: float
     reported_bytes: int
-    # Each value is the time of the latest grant.
+    # Maps each target to the time at which its publisher last granted the throttle.
     targets: dict[_Target, float] = {}
 
 
@@ -134,6 +141,7 @@ class ThrottleRequests:
         return targets
 
     def _send(self, agent: _SlowAgent, allowance_bytes: int | None) -> None:
+        """Send an allowance to each of the agent's publishers. An allowance of None ends the throttles."""
         consumer = agent.consumer
         subscriber = self._consumers.describe(consumer.agent_id)[:MAX_DESCRIPTION_LENGTH]
         for target in list(agent.targets):
@@ -165,7 +173,10 @@ class ThrottleRequests:
         self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None)))
 
     def _backlog_of(self, agent_id: int) -> int | None:
-        """Return 0 if an agent keeps up, and None if it has stopped, or drops messages by choice."""
+        """Return an agent's backlog in bytes, by which a publisher compares the speed of its subscribers.
+
+        The result is 0 if the agent keeps up. It is None if the agent has stopped, or is configured to drop messages.
+        """
         mailbox = self._mailboxes.get(agent_id)
         if mailbox is None or mailbox.drops:
             return None

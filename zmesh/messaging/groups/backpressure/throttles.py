@@ -1,4 +1,9 @@
-"""The publisher's side of throttling: publishes at the pace of a slow subscriber (docs/design/09-groups.md)."""
+"""The publisher's side of throttling: publishes at the pace of a slow subscriber (docs/design/09-groups.md).
+
+A *window* is the number of bytes that flow control lets a publisher send without an acknowledgement. A subscriber's
+*backlog* is the bytes that it has received but not handled. A reported backlog of 0 means that the subscriber keeps up.
+``throttle_requests.py`` is the subscriber's side.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +29,8 @@ MAX_SURVEYED_NODES: Final = 32
 # Of two subscribers that are both behind, one counts as faster once it is this many windows ahead. That limits the
 # backlog of the other.
 MAX_LEAD_WINDOWS: Final = 3
-# A granted throttle lasts this long if its node is cut off. Otherwise the publisher, which has been waiting, would
-# overrun its history at once.
+# A granted throttle lasts this long while the subscriber's node is unreachable. Otherwise the waiting publisher would
+# resume at full speed, and at once overflow the history from which missed messages are resent.
 MAX_OUTAGE_S: Final = 15.0
 # These two limit the memory that peers can claim. Further requests are not granted.
 MAX_SLOW_GROUPS: Final = 10_000
@@ -46,7 +51,7 @@ class _Throttle(Struct):
     request: ThrottleRequest
     requested_at: float = 0.0
     expires_at: float = 0.0
-    # This is negative after a frame that was larger than the allowance.
+    # The publisher may send this many more bytes. The value is negative after a frame that was larger than that.
     room_bytes: int = 0
     is_granted: bool = False
 
@@ -204,6 +209,7 @@ class Throttles:
                 # A node before version 0.9 cannot answer, so it counts as faster.
                 slow.backlogs[node_id] = 0
         faster = [node_id for node_id in nodes if slow.backlogs[node_id] == 0 and node_id not in slow.busy_until]
+        # If there are too many nodes, ask only those known to keep up. If none does, rotate through all nodes.
         if len(nodes) > MAX_SURVEYED_NODES:
             start = slow.surveys * MAX_SURVEYED_NODES % len(nodes)
             nodes = faster or nodes[start:] + nodes[:start]

@@ -1,4 +1,8 @@
-"""``TopicAdmission``: limits how many topics a publisher has, and how fast it creates them."""
+"""``TopicAdmission``: limits how many topics a publisher has, and how fast it creates them.
+
+Here, a *topic* is the state that a publisher keeps for one group name. The first publication to the group creates it,
+and it can be evicted once it is idle.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,10 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.groups.publisher import Publisher
 from zmesh.messaging.runtime import NodeRuntime
 
-# A subscriber sets up this many topics well before the publisher would remind it of them, which happens after 0.2 s.
+# A batch has at most this many new topics. A subscriber can set up that many well within 0.2 s, after which the
+# publisher would send reminders.
 BATCH_TOPICS: Final = 256
-# Creating a topic and sending its first frame takes about 0.3 ms, so the event loop runs after this many of a batch.
+# Creating a topic and sending its first frame takes about 0.3 ms, so other tasks get a turn after this many topics.
 TOPICS_PER_ITERATION: Final = 32
 # A batch ends after this long even without acknowledgements, so that a stalled subscriber cannot block new topics.
 BATCH_TIMEOUT_S: Final = 1.0
@@ -94,7 +99,8 @@ class TopicAdmission:
                 self._publisher.flush()
                 if len(self._batch) >= BATCH_TOPICS:
                     await self._finish_batch()
-                # Publications that arrive during this attempt get another one, with the full timeout.
+                # Only the groups that are waiting now fail if no room is found. Later ones get an attempt of their own,
+                # with the full timeout.
                 groups = len(self._waiting)
                 await self._make_room()
                 if self._room > 0:

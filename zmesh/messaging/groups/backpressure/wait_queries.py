@@ -1,4 +1,9 @@
-"""Finds out what the agents of other nodes wait for, so that a deadlock can be told from a slow agent."""
+"""Finds out what the agents of other nodes wait for, so that a deadlock can be told from a slow agent.
+
+A handler that sends under backpressure waits for the receiving agents. Each node records these waits in its
+``WaitGraph``. A cycle of waits can span several nodes, so a node sends a ``WaitQuery`` about a remote agent, and caches
+the ``WaitReport`` that comes back.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,10 @@ class WaitQueries:
         unicast.register(WaitReport, self._receive_report)
 
     def awaited_by(self, agent: AgentLocation) -> list[AgentLocation]:
-        """Return what an agent's node has reported. Without a recent report, ask for one, and return nothing."""
+        """Return the agents that a remote agent waits for, according to its node's latest report.
+
+        This never waits. Without a recent report, it requests one for later calls, and returns an empty list.
+        """
         if self._clock() >= self._expires_at:
             self._reports.clear()
             self._expires_at = self._clock() + REPORT_LIFETIME_S
