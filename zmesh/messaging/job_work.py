@@ -1,7 +1,8 @@
 """Marks the work that an accepted job is waiting for, so that a full store admits its writes.
 
-A job frees its space in the store only by finishing. If the store refused a write of an actor that the job calls, the
-job would wait for space that only it can free. So a job's requests carry a flag, and their handlers pass it on.
+A job frees its space in the Raft store only by finishing. Suppose that a job calls an actor, and the full store refuses
+the actor's write. The job would then wait for space that only the job itself can free. To prevent this deadlock, a
+job's requests carry a flag, and their handlers pass the flag on to their own requests.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from typing import Final
 class JobWork:
     """Marks the code in a ``with`` block as the work of a job.
 
-    Tasks inherit this object, so a task that outlives its job or request sees that it has ended.
+    Tasks that start in the block inherit this object through the context variable ``JOB_WORK``. The end of the block
+    clears ``is_active``, so a task that outlives its job or request no longer counts as the work of a job.
     """
 
     is_active = True
@@ -24,7 +26,7 @@ class JobWork:
 
     def __exit__(self, *_: object) -> None:
         self.is_active = False
-        # A task that is garbage collected runs this in another context.
+        # If a task is garbage collected, ``__exit__`` runs in another context, where ``reset`` raises ``ValueError``.
         with suppress(ValueError):
             JOB_WORK.reset(self._token)
         # The token would keep the task's context alive.

@@ -142,7 +142,7 @@ def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterato
 
 
 class MessageRange(NamedTuple):
-    """Consecutive messages. An agent is None if it differs within the range."""
+    """A range of consecutive messages. ``from_agent`` or ``to_agent`` is None if it is not the same for all of them."""
 
     first: int
     length: int
@@ -151,7 +151,10 @@ class MessageRange(NamedTuple):
 
 
 def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[MessageRange]:
-    """Return the users' messages among these (first record number, record group) pairs."""
+    """Return the ranges of users' messages among these (first record number, record group) pairs.
+
+    Internal records are left out, and adjacent ranges are merged.
+    """
     ranges: list[MessageRange] = []
     for number, record_group in _without_interleaving(records):
         if record_group.kind not in USERS_KINDS:
@@ -170,9 +173,9 @@ def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[MessageRa
 
 
 class AwaitedOutcomes:
-    """Messages whose outcome is awaited, and that are not handled yet.
+    """Holds the callbacks of unfinished messages whose senders want to know whether they get handled or lost.
 
-    This is false while it is empty. Then its methods need not be called, so that messages cost nothing more.
+    An empty instance is falsy. Callers then skip its methods, so that messages cost nothing extra.
     """
 
     def __init__(self) -> None:

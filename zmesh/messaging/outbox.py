@@ -69,8 +69,8 @@ class SendQueue(ABC):
 
     ``budget`` is how many bytes may be appended before the next flush: the credit left, or the size of a frame,
     whichever is less. One number for both keeps the hot path to one comparison. If the budget is not positive, a
-    sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``closed`` is the reason if nothing
-    more can be sent. The budget is 0 then. ``budget_base`` is the budget before subtracting pending records.
+    sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``budget_base`` is the budget before
+    subtracting pending records. Once nothing more can be sent, ``closed`` holds the error, and the budget is 0.
 
     Waiting senders continue by priority (``PriorityQueue``). HIGH and CRITICAL may overdraw the credit by
     ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
@@ -102,7 +102,10 @@ class SendQueue(ABC):
             self.budget_base = self.budget = room if room < self.frame_bytes else self.frame_bytes
 
     def update_credit(self, room: int) -> None:
-        """Set the credit to ``room`` bytes, pending bytes not subtracted, and wake senders that now have room."""
+        """Set the credit to ``room`` bytes, and wake the senders that now have room.
+
+        ``room`` must ignore the records that were appended since the last flush. This method subtracts them.
+        """
         if self.closed is None:
             pending = self.budget_base - self.budget
             self.budget_base = room if room < self.frame_bytes else self.frame_bytes
@@ -113,8 +116,8 @@ class SendQueue(ABC):
     async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:
         """Wait until the caller may send ``size`` bytes. Raises the error of ``close`` if that comes first.
 
-        ``mailbox`` is the agent whose mailbox they are for, if they are for one. If that becomes full meanwhile, the
-        caller waits for the mailbox instead, and leaves the credit to others.
+        ``mailbox`` is the id of the receiving agent, or None if the record goes to no mailbox. If that agent's mailbox
+        becomes full meanwhile, the caller waits for the mailbox instead, and leaves the credit to other senders.
         """
         if self.budget <= 0:
             await self.wait_in_turn(size, priority, mailbox, 0)
@@ -158,7 +161,7 @@ class SendQueue(ABC):
             raise
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        """Take out the senders to this mailbox whose priority is above that one, in order."""
+        """Remove and return, in order, the senders that wait for ``mailbox`` with a priority higher than ``above``."""
         return take_waiting_senders(self.waiters, mailbox, above)
 
     def wake_waiters(self, room: int) -> None:
@@ -303,11 +306,13 @@ class Outbox(SendQueue):
     Each appended payload is a *record* with a number; ``next_record`` is the next one. Consecutive records with the
     same ``Route`` share a ``RecordGroup``, so their header is encoded once.
 
-    A record group of its own costs both nodes more than the request in it. So consecutive requests are gathered in one
-    record group for each agent, however their agents alternate. They get their numbers when anything else is appended,
-    or at the flush. The requests to one agent keep their order, and none passes a record of another kind.
+    A record group for a single request costs both nodes more than the request itself. So consecutive requests are
+    *gathered* into one record group per receiving agent, even if they alternate between agents. Gathering reorders
+    them, so they get their numbers only when something else is appended, or at the flush. The requests to one agent
+    keep their order, and no request overtakes a record of another kind.
 
-    Messages keep their order across agents too. Those whose routes alternate share an INTERLEAVED record group.
+    One-way messages keep their order even across agents. If their routes alternate, they share an INTERLEAVED record
+    group, which lists an *address* (receiver, sender, message type) for each message.
     """
 
     __slots__ = (
@@ -348,7 +353,7 @@ class Outbox(SendQueue):
         self.origin = origin  # Messages from the other side have this origin.
         self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
         self._flush_scheduled = False
-        # This record was the last to arrive alone, so a reply to it is sent at once.
+        # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
         self._lone_request = 0
         self._open_route: Route | None = None
         self._control_route: Route | None = None
@@ -379,9 +384,10 @@ class Outbox(SendQueue):
         self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
 
     def set_preamble(self, send: Callable[[], None]) -> None:
-        """Call ``send`` once, before the next record is added, so that it can send records ahead of that one.
+        """Call ``send`` once, just before the next record is added, so that ``send`` can add records ahead of it.
 
-        STATE records do not trigger it, because only some of them need it. Their sender calls ``send_preamble``.
+        STATE records do not trigger this *preamble*, because only some of them need it. For those that do, the sender
+        calls ``send_preamble`` itself.
         """
         self.end_record_group()  # The hot paths append to an open record group without a check.
         self.preamble = send
@@ -571,7 +577,8 @@ class Outbox(SendQueue):
         if (before := self._open_route) is not None:
             shared = before.payloads
             before.payloads = None
-            # The hot path of alternating routes: ``_interleave`` has checked this one, and no address is implied.
+            # This is the hot path for alternating routes. It applies if ``_interleave`` has accepted this route before,
+            # and every record of the open group already has its own address.
             if shared is self._interleaved and route in self._addresses and self.next_record == self._unaddressed:
                 self.correlations += self._addresses[route]
                 self._unaddressed += 1
@@ -621,7 +628,7 @@ class Outbox(SendQueue):
         return payloads
 
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
-        """Convert a record group if it has a few messages without options. Returns whether it has."""
+        """Turn a short record group of messages without options into an INTERLEAVED one. Returns whether it did."""
         if not (
             self.frame_bytes <= FRAME_BYTES  # In larger frames, the receiver needs each agent's share of the bytes.
             and trace_of(record_group) is None
@@ -640,9 +647,9 @@ class Outbox(SendQueue):
         return True
 
     def _extend_record_group(self, before: Route, route: Route) -> list[bytes] | None:
-        """Continue the open record group if only its trace differs, and neither is sampled.
+        """Continue the open record group if the two routes differ only in their traces, and neither trace is sampled.
 
-        Returns its payloads if so.
+        Returns the group's list of payloads, or None if ``route`` needs a new group.
         """
         record_group = self.record_groups[-1]
         if not (

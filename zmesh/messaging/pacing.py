@@ -1,4 +1,13 @@
-"""``SendPacer`` decides whether a message is sent at once, in the next tick of the event loop, or a moment later."""
+"""``SendPacer`` decides whether a message is sent at once, in the next tick of the event loop, or a moment later.
+
+Sending at once gives the lowest latency, but sharing a frame saves CPU time. Two mechanisms balance these goals.
+
+*Batching* serves tight loops. Each immediate send costs a *token*, and idle time earns tokens. A sender without tokens
+leaves its messages for the next tick of the event loop.
+
+*Coalescing* serves a fast, steady stream that has only one message per tick. Its messages wait a millisecond for others
+to join their frame. Each queue has a score of *points* that says whether such a wait is likely to pay off.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +62,9 @@ MIN_COALESCED: Final = 2
 # Each dense frame adds a point to its queue's score, and messages wait only from this score on. Until then, a fast
 # stream overloads its receiver with small frames.
 START_POINTS: Final = 64
-# A wait costs this many points, which can make the score negative. Two agents that take turns also send dense frames,
-# but no wait is useful to them. So at most one of this many of their messages waits.
+# Each wait costs this many points, which can make the score negative. This protects two agents that take turns: their
+# frames are dense, but no further message ever joins a waiting one. After such a useless wait, the queue must earn the
+# points back, one per frame, so at most one in ``WAIT_POINTS`` of their messages is delayed.
 WAIT_POINTS: Final = 256
 # A useful wait returns its points with a bonus, up to a limit, so that a few irregular moments do not end coalescing.
 BONUS_POINTS: Final = 64
@@ -146,7 +156,10 @@ class SendPacer:
         senders.add(self)
 
     def forget_routes(self) -> None:
-        """End batching in a forked child, which has its parent's thread id, so that ``take_token`` refuses to send."""
+        """End batching in a forked child process.
+
+        The child has its parent's thread id, so its senders would otherwise skip ``take_token``, which refuses to send.
+        """
         self.batching_thread = 0
 
     def take_token(self) -> bool:
@@ -173,8 +186,11 @@ class SendPacer:
         held_s = now - self._held_since
         is_blocking = held_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
         is_handler = OVERDRAWN.get() is not None
+        # A new connection makes progress only while the event loop runs. A handler waits for one only if it is
+        # blocking.
         if (is_blocking or not is_handler) and self._links.is_connecting(now - MAX_WAIT_S, began):
             await self._wait_for_connections(now, began)
+        # If the sender has kept the event loop from running for too long, let the node do its pending work.
         if (is_blocking and not is_handler) or held_s >= LATE_YIELD_AFTER_S:
             until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
             for _ in range(PAUSE_TICKS):
@@ -231,6 +247,7 @@ class SendPacer:
         queue.schedule_flush()
 
     def _end_dense_tick(self, queue: PacedQueue, sender: asyncio.Task[Any] | None) -> None:
+        """Decide whether a dense frame leaves now, or waits ``COALESCE_S`` for further messages."""
         pace = queue.pace
         if pace.points < START_POINTS:
             pace.points += 1
@@ -242,6 +259,7 @@ class SendPacer:
         self._flush_queue(queue)
 
     def _end_coalescing(self, queue: PacedQueue, appended_before: int, began_at: float) -> None:
+        """Flush a queue after its wait, and give back the wait's points if enough messages have joined the frame."""
         pace = queue.pace
         if queue.count_appended() - appended_before >= MIN_COALESCED:
             pace.points = min(MAX_POINTS, pace.points + WAIT_POINTS + BONUS_POINTS)

@@ -23,7 +23,8 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import classes_header
 
-# This table is indexed by the type on the wire. Its second half serves sealed messages.
+# This table is indexed by the message type on the wire. A sealed (end-to-end encrypted) message adds ``SEALED`` to its
+# type, so the table lists all types twice.
 MESSAGE_TYPES = tuple(MessageType) * 2
 PRIORITIES = tuple(MessagePriority)
 
@@ -87,6 +88,7 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
     else:
         # Small numbers have no leading zeros, so they cannot use the table.
         ids = map(add, repeat(prefix), [f"{number:x}" for number in range(low, min(low + amount, _LOW_COUNT))])
+    # If the numbers run past the end of the table, the remaining ids need other leading digits.
     beyond = low + amount - _LOW_COUNT
     if beyond > 0:
         return chain(ids, message_ids(prefix, first + amount - beyond, beyond))
@@ -119,6 +121,7 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
         # Most messages have the same head as the previous one, which need not be parsed again.
         if not (head and payload.startswith(head)):
             name, _, content = payload.partition(b"\0")
+            # The key ends at ``end``. If the head is truncated, the message gets an empty payload.
             end = 1 + content[0] if content else 0
             group = name.decode("utf-8", "replace")
             key = content[1:end].decode("utf-8", "replace")

@@ -23,7 +23,8 @@ from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
 from zmesh.transport.interfaces import Transports
 
 SDK: Final = "opentelemetry.sdk.trace"
-# For this long after the SDK's import, a tracer provider is polled for often. Later, it is once per idle interval.
+# For this long after the program has imported OpenTelemetry's SDK, the node checks frequently whether a tracer provider
+# has been set. Afterwards, it checks once per idle interval.
 FAST_POLLING_S: Final = 10.0
 
 
@@ -65,7 +66,8 @@ class NodeRuntime:
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
         self.least_wait_s = least_wait_s
-        self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S  # Slow heartbeats slow down the whole control plane.
+        # Slower heartbeats slow down the whole control plane, so the timeouts that depend on it grow by this factor.
+        self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S
         self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
         # This node's workers count their finished jobs here.
@@ -92,7 +94,10 @@ class NodeRuntime:
 
     @cached_property
     def clock_steps(self) -> ClockSteps:
-        """The changes of the wall clock since the first use. Get this before storing a time that it must protect."""
+        """Tracks the jumps of the wall clock, starting when this property is first read.
+
+        Read the property before storing a time that must be corrected for later jumps.
+        """
         return ClockSteps(self.wall_ms, self.transports.lease_clock)
 
     def with_min_wait(self, wait_s: float) -> float:

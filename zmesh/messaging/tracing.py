@@ -1,8 +1,9 @@
 """OpenTelemetry traces: spans for what agents send and handle, and the headers that carry a trace across the mesh.
 
-A program that traces has imported OpenTelemetry's API and set a tracer provider, which ``Tracing.detect_provider``
-detects. A node whose program does not trace passes on the traces of others, from the first message that belongs to one.
-Until either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
+A program that uses tracing imports OpenTelemetry's API and sets a tracer provider. ``Tracing.detect_provider`` notices
+that, and the node then creates spans. A node without a provider creates no spans, but once it has received a traced
+message, it passes trace headers on. Until one of these two things happens, ``is_on`` is False, nothing is imported, and
+nothing is added to a message.
 
 Messages in the same trace context share their headers, and so their route and their record group. Spans are made only
 where one may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
@@ -52,7 +53,7 @@ OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}
 # This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
 CLASSES_HEADER: Final = "zmesh-classes"
 NO_SCOPE: Final = nullcontext()
-# The bit of a trace's flags that says that the trace is recorded.
+# This bit of a trace's flags says that the trace is *sampled*, which means that its spans are recorded.
 SAMPLED: Final = 1
 # OpenTelemetry's default propagators use these headers.
 W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))
@@ -83,18 +84,21 @@ class HasId(Protocol):
 
 ReceiptT = TypeVar("ReceiptT", bound=HasId)
 
-# The context that a task had before it read a message by iterating over an agent.
+# This holds the context that a task had before it read a message by iterating over an agent.
 _BEFORE_READING: Final[ContextVar[Context | None]] = ContextVar("zmesh_before_reading", default=None)
 
 
 class UnsampledTrace(dict[str, str]):
-    """The headers of one message alone, if they are just a ``traceparent`` that is not sampled."""
+    """Headers that belong to a single message, and consist only of the ``traceparent`` of an unsampled trace.
+
+    The outbox recognizes this type, and lets such messages share a record group although their headers differ.
+    """
 
     __slots__ = ()
 
 
 class TraceContext(Struct):
-    """A context of OpenTelemetry, and what follows from it for all messages that are sent or handled in it."""
+    """Caches an OpenTelemetry context with its headers, for all messages that are sent or handled in it."""
 
     otel_context: Context
     headers: TraceHeaders | None
@@ -200,6 +204,7 @@ class Tracing:
         return known
 
     def _is_dropped(self, parent: Span) -> bool:
+        """Whether the sampler is certain to drop every child span of ``parent``."""
         if not self._follows_parents or parent.is_recording():
             return False
         found = parent.get_span_context()
@@ -438,7 +443,11 @@ def _normalized(headers: Mapping[str, str]) -> TraceHeaders:
 
 
 def _is_in_other_trace(headers: TraceHeaders) -> bool:
-    """Whether a span of this program is current, or one of a caller that these headers do not replace."""
+    """Whether the current trace takes precedence over ``headers``.
+
+    A span that this program has started always does. A remote caller's span does only if the headers have no
+    ``traceparent``.
+    """
     current = trace.get_current_span().get_span_context()
     return current.is_valid and not (current.is_remote and "traceparent" in headers)
 
@@ -459,7 +468,7 @@ def _look_up() -> None:
     token = context.attach(context.get_current())
     context.detach(token)
     variable = getattr(token, "var", None)
-    # ``get_current`` reads this variable, in two calls of Python that would cost each message a tenth more.
+    # ``get_current`` only reads this context variable, but its two Python calls would make each message 10 % slower.
     _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current
     (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
     kinds = trace.SpanKind
@@ -469,7 +478,7 @@ def _look_up() -> None:
     _CONSUMER = kinds.CONSUMER
 
     class UnreadSpan(trace.NonRecordingSpan):
-        """The parent that headers name. They are read when it is first used, which most handlers never do."""
+        """The parent span that trace headers describe. They are parsed on first use, which few handlers need."""
 
         def __init__(self, headers: TraceHeaders) -> None:
             self._headers = headers
@@ -523,7 +532,10 @@ def _headers_of(span: Span, otel_context: Context, if_unsampled: type[TraceHeade
 
 @lru_cache(MAX_DESCRIPTIONS)
 def classes_header(classes: str) -> TraceHeaders | None:
-    """Messages share a record group only if their headers are the same object, so the result is cached."""
+    """Return the headers that name the classes of a typed event, or None if there are no classes.
+
+    The result is cached, because messages share a record group only if their headers are the same object.
+    """
     return {CLASSES_HEADER: classes} if classes else None
 
 

@@ -1,7 +1,9 @@
 """Checks the arguments that users pass, before anything is sent.
 
-A receiver refuses a frame that breaks the wire specification, and its connection, each time that the frame is sent
-again. So an argument that it would refuse must not get into a session.
+If a frame breaks the wire specification, the receiver rejects the frame and drops the connection. The sender would then
+resend the same frame, and be rejected again. So an invalid argument must be caught before it gets into a frame.
+
+A ``check_*`` function only raises. A ``checked_*`` function also returns the valid value.
 
 Attached clients import this module, so it must stay free of asyncio and of the rest of this package.
 """
@@ -36,7 +38,11 @@ MAX_AHEAD: Final = 1_000_000
 
 
 class EventId(Struct, frozen=True, array_like=True, gc=False):
-    """The first and the last part of the id of each copy of a durable event, if its publisher has chosen them."""
+    """Identifies a durable event whose publisher has chosen its id.
+
+    Each receiver gets its own copy of the event, with the id ``producer:agent:priority:number``. This class holds the
+    first and the last part, which all copies share.
+    """
 
     producer_id: Annotated[int, Meta(ge=0, lt=1 << 48)]
     number: Annotated[int, Meta(ge=1, lt=1 << 48)]
@@ -87,7 +93,10 @@ def check_mailbox(limit: object, overflow: object) -> None:
 
 
 def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
-    """How many handlers of an agent may run at a time. Raises ``ConfigurationError``."""
+    """Return how many handlers of an agent may run at a time. Raises ``ConfigurationError``.
+
+    ``usual`` is the default concurrency, and ``limit`` is the size of the agent's mailbox.
+    """
     if concurrency is None:
         # An agent that drops messages does not want more of them in flight than in its mailbox.
         return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual

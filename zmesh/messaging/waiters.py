@@ -23,6 +23,7 @@ class WaitingSender:
         # The message is for this agent's mailbox. Answers have none.
         self.mailbox = mailbox
         self.size = size
+        # Within a priority, the sender with the lowest ticket number goes first.
         self.ticket = ticket
         # The sender waits, or has waited, for this full mailbox.
         self.held_by: FullMailbox[WaitingSender] | None = None
@@ -33,7 +34,7 @@ class WaitingSender:
             await self.future
         except asyncio.CancelledError:
             if self.held_by is not None and not self.future.cancelled():
-                # The sender was released but sends nothing, so pass its allowance on.
+                # The full mailbox had just allowed this sender's message. Let another sender use that allowance.
                 wake_all(self.held_by.give_back())
             raise
 
@@ -43,6 +44,7 @@ class WaitingSender:
 
 
 def take_waiting_senders(waiters: PriorityQueue[WaitingSender], mailbox: int, above: int) -> list[WaitingSender]:
+    """Remove and return, in order, the senders that wait for ``mailbox`` with a priority higher than ``above``."""
     taken = []
     for waiter in waiters.clear():
         if waiter.mailbox == mailbox and waiter.priority > above:
@@ -107,7 +109,11 @@ class PriorityLock:
         self._waiters: PriorityQueue[WaitingSender] = PriorityQueue()
 
     async def enter(self, priority: int, mailbox: int | None = None) -> None:
-        """Wait for the lock, and for ``mailbox`` if that is full meanwhile. ``leave`` must follow."""
+        """Acquire the lock. The caller must release it with ``leave``.
+
+        If the mailbox of the agent ``mailbox`` becomes full meanwhile, the caller is moved to that mailbox's queue (see
+        ``take_waiting``). Once it is woken there, it waits for the lock again.
+        """
         while self.is_taken:
             waiter = WaitingSender(priority, mailbox)
             self._waiters.put(priority, waiter)
@@ -124,7 +130,7 @@ class PriorityLock:
         self.is_taken = True
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        """As ``SendQueue.take_waiting``."""
+        """Remove and return the tasks that wait to send to ``mailbox`` with a priority higher than ``above``."""
         return take_waiting_senders(self._waiters, mailbox, above)
 
     def leave(self) -> None:

@@ -172,6 +172,8 @@ class ConflationBuffer:
                 chosen[subject] = None
                 size += FRAME_BYTES if is_large else _size_of(message)
             covered += 1
+        # A regular round uses up the subscriber's request for the next batch. An answer about specific subjects does
+        # not.
         self.is_wanted = self.is_wanted and bool(asked)
         return [waiting.take(subject) for subject in chosen], covered if asked else 0
 
@@ -203,7 +205,8 @@ class ConflatingPublisher:
         # This caches the buffers of the subscriptions that match each group.
         self._matching: dict[str, list[list[ConflationBuffer]]] = {}
         self._due: dict[ConflationBuffer, None] = {}
-        # For each peer that was given up, but may be running, this has its incarnation and its unsent messages.
+        # This node gives up on a peer that is unreachable for too long, although the peer may still be running. This
+        # maps each such peer's id to (its incarnation, the messages that were never sent to it).
         self.abandoned: dict[str, tuple[int, list[tuple[ConflationBuffer, LatestMessage]]]] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
@@ -240,7 +243,10 @@ class ConflatingPublisher:
         self._matching.clear()
 
     def abandon(self, node_id: str, incarnation: int) -> None:
-        """Set aside the unsent messages of an absent peer. They are no loss if its process has ended."""
+        """Set aside the unsent messages of a peer that has been unreachable for too long.
+
+        They count as lost only if the same process returns (see ``peer_returned``), and not if that process has ended.
+        """
         buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
         unsent = [(buffer, one) for buffer in buffers for one in buffer.waiting.by_subject.values()]
         if unsent:
@@ -294,7 +300,10 @@ class ConflatingPublisher:
                     lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
 
     def offer_earlier(self, node_id: str, topic: bytes, group: str, first: int, frames: Sequence[HeldFrame]) -> None:
-        """Queue a group's newest messages from number ``first`` on, for a subscription that arrived late."""
+        """Queue a group's newest messages from number ``first`` on, for a subscription that arrived late.
+
+        ``frames`` are the frames since that number that the publisher still has. If there are none, a loss is recorded.
+        """
         buffers = self.buffers.get((node_id, topic))
         if buffers is None:
             return
@@ -346,6 +355,7 @@ class ConflatingPublisher:
         self._send_soon(buffer)
 
     def _is_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
+        """Return whether a message exceeds the subscriber's size limit. If it does, also record the message as lost."""
         size = len(message.payload)
         if is_too_large := self._unicast.is_too_large(buffer.node_id, size):
             self._unicast.report_too_large(buffer.node_id, self._prefix_of(message), message.number, size)
@@ -392,6 +402,7 @@ class ConflatingPublisher:
             self._due[buffer] = None
 
     def _send_due(self) -> None:
+        """Send one round from each scheduled buffer, starting with the highest priority."""
         due = self._due
         self._due = {}
         runtime = self._runtime

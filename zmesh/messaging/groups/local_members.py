@@ -264,7 +264,10 @@ class LocalMembers:
         return bool(self._members)
 
     def check_patterns(self) -> str:
-        """Begin or end the problem of having more patterns than publishers accept. Returns its reason, or ""."""
+        """Report an incident while this node subscribes to more patterns than publishers accept.
+
+        Returns the incident's text. If the number is within the limit, ends the incident and returns "".
+        """
         if len(self._patterns.patterns) <= MAX_PATTERNS_PER_NODE:
             self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="patterns")
             return ""

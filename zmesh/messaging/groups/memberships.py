@@ -196,7 +196,11 @@ class Memberships:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
     async def _wait_for_replay(self, replay: RetainedReplay) -> None:
-        """Wait until a replay has ended, or cannot continue before the program that is joining reads its messages."""
+        """Wait until a replay, which fetches a group's retained messages, has ended.
+
+        A replay pauses while the agent has too many unread messages. If the agent has no handler, this method returns
+        at such a pause, because the program can read the messages only after joining has returned.
+        """
         mailbox = self._mailboxes.get(replay.agent_id)
         has_handler = mailbox is not None and mailbox.has_handler
         while not replay.done.is_set():

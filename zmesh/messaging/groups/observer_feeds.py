@@ -119,6 +119,7 @@ class ObserverFeed:
         self._unicast = unicast
         self._retained: deque[ObservedFrame] = deque()
         self._queue: SkippingQueue[ObservedFrame] = SkippingQueue()
+        # For each group, this holds a frame without data that tells the observer which messages were skipped.
         self._gaps: dict[str, ObservedFrame] = {}
         self._unconfirmed_bytes = 0
         self._next_window_at = 0.0
@@ -134,7 +135,10 @@ class ObserverFeed:
             self._start_sending()
 
     def offer_earlier(self, group: str, first: int, frames: Sequence[HeldFrame], end: int) -> None:
-        """Send an observer that arrived late the messages from ``first`` to below ``end``, as far as they are here."""
+        """Send a late observer the messages with the numbers ``range(first, end)``.
+
+        ``frames`` has those that the publisher still holds. The earlier ones are reported to the observer as skipped.
+        """
         position = self.request.observer, group, self._runtime.incarnation
         oldest = frames[0].first if frames else end
         if first < oldest:
@@ -161,6 +165,7 @@ class ObserverFeed:
             self._send_gaps(list(self._gaps))
 
     def _skip(self, frame: ObservedFrame) -> None:
+        """Extend the range of skipped messages of a frame's group to include that frame."""
         if frame.group in self._gaps or len(self._gaps) < MAX_GROUPS:
             first = self._gaps.get(frame.group, frame).first
             skipped = frame.first + frame.count - first

@@ -61,15 +61,19 @@ class Observer:
         self._members = members
         self._newcomers = Newcomers(runtime)
         self._queue: SkippingQueue[tuple[Origin, ObservedFrame] | AgentMessage] = SkippingQueue()
+        # These messages must not be skipped (see ``read_mailbox``).
         self._addressed: asyncio.Queue[AgentMessage] = asyncio.Queue()
         self._missed: dict[tuple[str, str | None], MissedMessages] = {}
         # This maps (node id, incarnation, group) to the next expected message number.
         self._expected: dict[tuple[str, int, str], int] = {}
+        # The policy has forbidden these keys of ``_expected``, so a gap before their next frame is blamed on the
+        # policy.
         self._forbidden: set[tuple[str, int, str]] = set()
         self._wakeup = asyncio.Event()
         self._is_closed = False
 
     def receive(self, node_id: str, frame: ObservedFrame) -> None:
+        """Queue a publisher's frame, and count any gap before it. A frame without data stands for skipped messages."""
         prefix = id_prefix_of(node_id, frame.incarnation, topic_of(frame.group))
         origin = Origin(node_id, prefix, frame.group, is_retained=frame.is_retained)
         if not frame.is_retained:
@@ -242,7 +246,10 @@ class Observers:
         return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
 
     def catch_up(self, node_id: str, earliest: float, ahead_s: float) -> None:
-        """Start the observers at a publisher whose clock is ``ahead_s`` ahead, as of their start or of ``earliest``."""
+        """Ask a publisher to send each observer the messages since that observer started, but none before ``earliest``.
+
+        ``earliest`` is a time on this node's clock. The publisher's clock is ``ahead_s`` seconds ahead of that clock.
+        """
         for observer in self.by_id.values():
             since_us = int((max(observer.started_at, earliest) + ahead_s) * 1e6)
             self._unicast.send_control(node_id, replace(observer.request, since_us=since_us))

@@ -377,9 +377,10 @@ class Publisher:
         self.invitations.invite_all_matching()
 
     def renumbered(self) -> None:
-        """Drop the frames of this node's former incarnation number, because subscribers would reject them as stale.
+        """Drop all stored frames, because this node's incarnation number has changed.
 
-        Encoding them again could deliver them twice to a node that accepted that number. So they count as missed.
+        The frames contain the former number, so subscribers would reject them as stale. Encoding them with the new
+        number could deliver them twice to a node that has already accepted them. They therefore count as missed.
         """
         self.history.drop_frames()
         for topic in self._topics.values():
@@ -519,6 +520,7 @@ class Publisher:
             topic.update_room()
 
     def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
+        """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
         now = self._runtime.clock()
         patterns = self._patterns.of(node_id)
         for topic in self._behind:
@@ -621,7 +623,10 @@ class Publisher:
         return min(min(self._behind.values(), default=inf), history_due, throttles_due, faults_due)
 
     def _check_retained(self) -> None:
-        """Typed topics do not count, because they are dropped from memory once their values are stored."""
+        """Report an incident if the number of topics with retained messages is close to the limit.
+
+        Typed topics do not count, because they are dropped from memory once their values are stored.
+        """
         topics = self.published.values() if len(self.published) >= NEARLY_FULL * MAX_GROUPS else ()
         retaining = sum(1 for topic in topics if topic.retained and topic.on_retained is None)
         report_retained_topics(self._runtime.incidents, "groups", retaining, MAX_GROUPS)

@@ -25,8 +25,11 @@ from zmesh.registry.registry import Registry
 class Queues:
     """Publishes the messages of this node's agents to queue groups.
 
-    For each queue group of a topic, it decides whether the ``sender`` gets the message now, whether the publisher
-    waits, or whether the message is ``deferred``.
+    For each queue group of a topic, this class chooses one of three ways. The ``QueueSender`` sends the message now; or
+    the publisher waits until it can be sent; or the message is *deferred*, which means that ``DeferredMessages`` keeps
+    it on this node and sends it later.
+
+    Each sent message occupies one of the sender's limited *slots* until a member has handled it.
     """
 
     def __init__(
@@ -65,9 +68,11 @@ class Queues:
         """
         tracing = self._runtime.tracing
         encoded = key.encode()
+        # The envelope consists of the group's name, a zero byte, the key's length in one byte, the key and the payload.
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
+        # If the caller is a message handler, this is the mailbox of its agent.
         mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
@@ -75,13 +80,15 @@ class Queues:
                 await self.deferred.defer(mailbox, message)
                 queued.append(message)
                 continue
+            # The message must not overtake deferred ones. Wait for those, or join them if no member is reachable.
             if self.deferred.are_ahead_of(message):
                 await self.deferred.wait_behind(message)
             if self.deferred.are_ahead_of(message) and self.deferred.is_unreachable(queue):
                 self.deferred.hold(message)
                 queued.append(message)
                 continue
-            # A member's handler does not wait for a slot, because the messages in its own mailbox may hold them all.
+            # The handler of a queue group member takes a slot even beyond the limit. Waiting could deadlock, because
+            # the messages in that member's own mailbox may occupy all slots.
             if self.sender.has_free_slot or (mailbox is not None and self.deferred.queues_of(mailbox)):
                 self.sender.take_slot()
             else:
@@ -95,8 +102,10 @@ class Queues:
                 queued.append(message)
                 is_plain = not (key or trace) and options.priority is MessagePriority.NORMAL
                 if is_plain and self.of(group) == [queue] and not self.deferred.are_ahead_of(message):
+                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``.
                     self.sender.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
+                # Members were tried, but none could be reached. Keep the message in case one returns.
                 self.sender.free_slots(1)
                 self.deferred.hold(message)
                 queued.append(message)

@@ -1,4 +1,12 @@
-"""Receives group messages and broadcasts from peers, and delivers them to this node's agents."""
+"""Receives group messages and broadcasts from peers, and delivers them to this node's agents.
+
+A *feed* is this node's subscription to one topic of one publishing peer. The publisher numbers a topic's messages, and
+the feed's *position* is the number that it expects next. The feed sends the publisher *reports*: an acknowledgement of
+its position (POSITION), or a request to retransmit missing frames (REPAIR).
+
+A *prompt* report is sent after ``REPORT_DELAY_S``. During a steady stream of small frames, a *shared* report waits for
+``SHARED_ACK_S`` instead, so that one acknowledgement covers many frames.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +84,8 @@ logger = logging.getLogger("zmesh.publish")
 # Below this size, copying a frame is faster than creating a memoryview.
 COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
-# The reports of this many topics are sent early. Hundreds at once would delay the publisher's next messages.
+# Once this many feeds are waiting to send a shared report, their reports are sent early. Hundreds of reports at once
+# would delay the publisher's next messages.
 MAX_SHARED_REPORTS: Final = 96
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This node tracks at most this many topics per peer. A well-behaved peer publishes to at most half as many.
@@ -512,6 +521,7 @@ class Subscriptions:
             busy_notices.due_at = now + NOTICE_INTERVAL_S
         elif now >= busy_notices.due_at:
             busy_notices.send(now)
+        # The peer is streaming if its frames follow each other closely, and it has not asked for prompt reports.
         is_streaming = peer.prompt_until <= now < peer.last_frame_at + SHARED_ACK_S
         peer.last_frame_at = now
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
@@ -571,7 +581,8 @@ class Subscriptions:
         if peer.catching_up is None or control.topic == BROADCAST_TOPIC or (feed is not None and feed.is_confirmed):
             self._receive_control(peer, control)
         elif control.kind is TopicControlKind.SUBSCRIBED and len(peer.postponed) < MAX_TOPICS_PER_PEER:
-            # This position may be too late. It counts only if catching up names no earlier one.
+            # The position in this confirmation may lie after messages that this node must still get. Use it only if the
+            # catch-up (see ``interests/catch_up.py``) finds no earlier start.
             peer.postponed.setdefault(control.topic, control)
 
     def _receive_control(self, peer: PeerSubscription, control: TopicControl) -> None:
@@ -732,6 +743,7 @@ class Subscriptions:
                 self._report(feed, now)
 
     def _report(self, feed: TopicFeed, now: float) -> None:
+        """Send a feed's acknowledgement or retransmission request if one is due, and schedule the next report."""
         subscriber = feed.subscriber
         if subscriber.expected is not None and subscriber.expected < subscriber.known_end and feed.is_subscribed:
             self._wait_for_frames_in_transit(feed, subscriber.expected, now)
@@ -745,6 +757,7 @@ class Subscriptions:
             self._shared_reports.add(feed)
 
     def _wait_for_frames_in_transit(self, feed: TopicFeed, missing: int, now: float) -> None:
+        """Delay the request to retransmit message number ``missing`` for as long as it may still be on its way."""
         arrivals = self.peers[feed.node_id].arrivals
         if feed.gap is None or feed.gap.position != missing:
             feed.gap = arrivals.new_gap(now, missing, self._links.link_to_node(feed.node_id).controls_sent_at_ms)
@@ -808,7 +821,7 @@ class PeerSubscription:
     ) -> None:
         """``received`` is called with each incoming frame. ``report_later`` schedules an acknowledgement.
 
-        ``tick_soon`` has ``tick`` called from now on, until it returns infinity.
+        ``tick_soon`` asks the owner to call this object's ``tick`` regularly, until ``tick`` returns infinity.
         """
         self.node_id = node_id
         self.incarnation = incarnation
@@ -820,7 +833,7 @@ class PeerSubscription:
         self.is_away = False
         self.arrivals = FrameArrivals()
         self.last_frame_at = -inf
-        # Until this time, the peer's frames share no acknowledgements, because the peer has asked for one.
+        # Until this time, the peer's frames get prompt reports, because the peer has asked for an acknowledgement.
         self.prompt_until = -inf
         # While this task asks where late subscriptions begin, the peer's confirmations wait in ``postponed``.
         self.catching_up: asyncio.Task[None] | None = None
@@ -967,7 +980,8 @@ class PeerSubscription:
         now = self._runtime.clock()
         if self._subscription is None or now < self._probe_at:
             return
-        # The confirmation of a busy topic would make this node request the frames that are still in transit.
+        # Prefer to probe with the broadcast topic. The publisher confirms with its position, and on a busy topic, that
+        # would make this node request frames that are still in transit.
         if BROADCAST_TOPIC in self._asked:
             topic = BROADCAST_TOPIC
         if topic in self._asked and not self._is_forbidden(topic):

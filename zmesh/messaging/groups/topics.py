@@ -236,6 +236,7 @@ class TopicFlusher:
         """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
         due = self._unsent
         self._unsent = {}
+        # Batching pays off for many topics. For a steady stream (see ``pacing.py``), it also does if it saves packets.
         if len(due) >= MANY_TOPICS or (self.pace.points >= START_POINTS and _needs_fewer_packets_on_links(due)):
             batch = FlushBatch(self._runtime, self._links)
             due = {topic: None for topic in due if not topic.flush_into(batch)}
@@ -246,7 +247,10 @@ class TopicFlusher:
 
 
 def _needs_fewer_packets_on_links(topics: Collection[PublishedTopic]) -> bool:
-    """The PUB socket takes one packet for each topic, and the links take one for each subscribing node."""
+    """Return whether sending these topics over the links takes fewer packets than using the PUB socket.
+
+    The PUB socket takes one packet for each topic, and the links take one for each subscribing node.
+    """
     if len(topics) <= 1:
         return False
     return len({node_id for topic in topics for node_id in topic.machine.subscribers}) < len(topics)
@@ -426,6 +430,8 @@ class PublishedTopic(SendQueue):
         if trace is not None:
             self.budget -= sum(len((name + value).encode(errors="replace")) for name, value in trace.items())
         record_group: TopicRecordGroup
+        # An urgent frame may overtake other frames, but not the previous one of at least its own priority. ``after`` is
+        # the number of that frame.
         after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
         if encoding is not BYTES:
             record_group = EncodedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after, encoding)
@@ -575,6 +581,7 @@ class PublishedTopic(SendQueue):
             self._keep_here(frame)
 
     def _keep_here(self, frame: PublishedMessages) -> None:
+        """Queue a frame for delivery to local agents. It uses flow control credit until they have handled it."""
         self._undelivered.append(frame)
         self.undelivered_bytes += frame.size
         self._held_here_bytes += frame.size
@@ -583,6 +590,7 @@ class PublishedTopic(SendQueue):
             self._parts.flusher.schedule_flush()
 
     def _refill(self) -> None:
+        """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
         credit = self._credit()
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
         if self._receipts.waiting:
@@ -602,6 +610,7 @@ class PublishedTopic(SendQueue):
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:  # noqa: C901  # Splitting this hot path would add calls.
+        """Encode the pending messages as one frame, and send it. Returns the frame, or None if nothing was sent."""
         record_groups = self._record_groups
         machine = self.machine
         parts = self._parts
@@ -782,7 +791,8 @@ class PublishedTopic(SendQueue):
             expired_before = now - max(self._ttl_s, LAG_LIMIT_S)
             end = self._expiring.stop
             unexpired = [frame for frame in history if frame.at >= expired_before or frame.first + frame.count > end]
-            # A small gap is always repaired, because earlier versions deliver those messages.
+            # Leave out the expired frames only if the gap is large. A small gap is always repaired in full, because
+            # older zmesh versions deliver those messages too.
             if sum(1 for frame in history if frame.first >= position) > MAX_LATE_FRAMES:
                 history = unexpired
         return self.machine.receive_repair_request(now, node_id, position, history)

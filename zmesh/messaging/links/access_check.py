@@ -1,8 +1,11 @@
 """Authorizes incoming messages, by the rules of ``AccessControl`` and the authenticated name of the sender's node.
 
-The record that announces a new agent may arrive after the agent's first message. So a message from an unknown agent is
-not refused: it waits for the record, and the messages that follow it wait too. So do records about requests that wait:
-credit for a stream must not overtake the stream.
+The policy can be checked only for a sending agent that is in the registry, but a new agent's first message may arrive
+before its registry entry. A message from an unknown agent is therefore not refused at once. It waits for the entry, and
+later messages between the same two agents wait behind it.
+
+CANCEL, CREDIT and WATCH records refer to an earlier request (``ABOUT_REQUESTS``). If that request is waiting, they wait
+behind it too. For example, the credit for a stream must not arrive before the request that opens the stream.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class _WaitingRecords(NamedTuple):
     asked: list[Callable[[], None]]  # These are called once the record group no longer waits.
 
     def has(self, origin: Origin, number: int) -> bool:
-        """Whether the message is one of the record group."""
+        """Whether the message with this origin and record number belongs to this record group."""
         return self.outbox.origin is origin and self.first <= number < self.first + len(self.record_group.payloads)
 
 
@@ -70,9 +73,10 @@ class MessageAccessCheck:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int | None:
-        """Check a record group.
+        """Authorize a record group. Returns None if it is admitted, and the caller must then deliver it.
 
-        Returns None if it is admitted, else how many of its records hold credit: all or none.
+        Otherwise, returns how many of its records still use the sender's credit: all of them if the group has to wait,
+        and 0 if it was refused.
         """
         key = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         waiting = self._waiting.get(key)
@@ -98,9 +102,9 @@ class MessageAccessCheck:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
-        """Queue a record group about requests behind those requests, if they wait.
+        """Queue CANCEL, CREDIT or WATCH records behind any waiting messages between the same two agents.
 
-        Returns how many of its records wait.
+        Returns the number of queued records. If that is 0, the caller must deliver the records itself.
         """
         waiting = self._waiting.get((outbox.origin.node_id, record_group.from_agent, record_group.to_agent))
         if waiting is None:
@@ -115,7 +119,7 @@ class MessageAccessCheck:
         return not self._waiting
 
     def holds(self, origin: Origin, number: int, then: Callable[[], None] | None = None) -> bool:
-        """Whether a message waits here. ``then`` is called once it no longer does."""
+        """Return whether a message is waiting for authorization. If so, ``then`` is called when that wait ends."""
         found = (each for record_groups in self._waiting.values() for each in record_groups if each.has(origin, number))
         held = next(found, None)
         if held is not None and then is not None:

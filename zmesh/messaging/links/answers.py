@@ -1,4 +1,9 @@
-"""Sends the answers (replies and failures) that are large, or that find no room in a link's next frame."""
+"""Sends the answers (replies and failures) that are large, or that find no room in a link's next frame.
+
+Such an answer may have to wait for three things. The *congestion window* limits the bytes in flight on the network
+path. The *chunk lock* lets only one payload at a time be sent in pieces (see ``large_payloads.py``). *Credit* limits
+the receiver's memory. Only the largest answers wait for credit.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +116,10 @@ class AnswerSender:
         return answer.request_session == self._peer_session
 
     async def _send_without_credit(self, answer: _DeferredAnswer, priority: int) -> None:
-        """Send an answer as the congestion window allows. Never wait for credit: the requester may hold all of it."""
+        """Send an answer as fast as the congestion window allows.
+
+        This never waits for credit, because the requester may be holding all of it.
+        """
         total = len(answer.payload)
         await self._wait_for_path()
         if self._large.fits_one_piece(total, priority) or not await self._lock_chunks_while_there_is_credit(priority):

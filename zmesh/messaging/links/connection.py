@@ -9,7 +9,11 @@ from zmesh.transport.interfaces import PeerAddress, Transport
 
 
 class LinkConnection:
-    """Opens the transport to a peer on demand, and tells a first attempt to connect from a lost connection."""
+    """Opens the transport to a peer on demand, and tracks the state of that connection.
+
+    A link without a connection is either making its first attempt to connect (``connecting_since``), or has lost an
+    earlier connection (``is_reconnecting``).
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The data plane: the parts that carry the messages of one node, made in the order of their dependencies."""
+"""The data plane: creates, starts and closes the components that carry the messages of one node."""
 
 from __future__ import annotations
 
@@ -82,7 +82,10 @@ class DataPlane:
         self.runtime.start()
 
     async def close(self, closing: asyncio.Task[Any] | None) -> None:
-        """End all links, and stop all handlers except the one of the task ``closing``, which waits for this."""
+        """End all links, and stop all handlers.
+
+        ``closing`` is the task that is waiting for the shutdown. It is not cancelled, even if it runs a handler.
+        """
         await self.mailboxes.stop_handlers(closing)
         await self.runtime.close()
         self.links.leave()

@@ -45,7 +45,8 @@ REQUEST = Kind.REQUEST
 STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
-# These frequent records of components wake only one group of checks. Other kinds wake all of them.
+# An incoming record wakes the node's periodic checks, because it may have given them work. To save CPU time, these
+# frequent kinds wake only the group of checks that they affect. Other kinds wake all groups.
 WOKEN_BY_KIND = {
     Kind.STATE: TimerGroup.STATE,
     Kind.ITEM: TimerGroup.MESSAGES,

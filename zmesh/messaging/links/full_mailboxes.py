@@ -1,4 +1,9 @@
-"""The sender's side of a mailbox's backpressure: messages for a full mailbox wait, and all others pass them."""
+"""The sender's side of a mailbox's backpressure: messages for a full mailbox wait, and all others pass them.
+
+When a mailbox is full, its node sends an ``AllowanceUpdate``. The update names the highest priority that must wait (the
+*level*), and how many more messages of such priorities may be sent (the *allowance*). An allowance of None means that
+the mailbox is no longer full. The state machines of both sides are in ``protocol/backpressure.py``.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,8 @@ class FullMailboxes:
             outbox.end_record_group()
         if control.priority > full_mailbox.level:
             for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
-                # Otherwise these senders would use up the credit that senders to other agents wait for.
+                # These senders were waiting for the link's credit, and must now wait for the mailbox instead. Otherwise
+                # they would use up the credit that senders to other agents are waiting for.
                 _hold(full_mailbox, waiter)
         wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
 
@@ -50,7 +56,10 @@ class FullMailboxes:
         await waiter.wait()
 
     def forget(self, outbox: Outbox) -> None:
-        """Release all senders: the peer has forgotten that it holds them back, and says so again if it must."""
+        """Release all waiting senders, because the peer has dropped its session and will send them no allowance.
+
+        If a mailbox is still full, the peer reports that again.
+        """
         for agent in list(outbox.full_mailboxes):
             wake_all(outbox.full_mailboxes.pop(agent).free())
 

@@ -215,6 +215,7 @@ class LargePayloadSender:
         view = memoryview(payload)
         total = len(view)
         expires_at = self._expiry_of(route)
+        # The ticket is this sender's position in the queue for room. Reusing it keeps that position for each chunk.
         ticket = self._outbox.new_ticket()
         await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
         if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self._lock_waiters:
@@ -235,6 +236,7 @@ class LargePayloadSender:
                 offset = end
                 has_room = False
                 if self._outbox.budget <= 0 and self._others_may_pass(priority, route.mailbox):
+                    # Go to the back of the queue, so that the waiting small messages are sent before the next chunk.
                     ticket = self._outbox.new_ticket()
         finally:
             self.chunk_lock.leave()
@@ -264,6 +266,7 @@ class LargePayloadSender:
         return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
 
     def end_of_chunk(self, total: int, offset: int) -> int:
+        """Return the end of the chunk that starts at ``offset``, in a payload of ``total`` bytes."""
         size = self._congestion.chunk_bytes
         # A sender is allowed to overdraw its credit by one chunk. If this chunk will use up the credit anyway, make the
         # chunk as large as the congestion window allows.

@@ -77,8 +77,8 @@ NO_RECORD: Final = 0
 # A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
 # frame would contain enough messages to block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
-# An id and a timestamp make an empty record four times as large. A frame of this size therefore has about as many such
-# records as a normal frame has plain ones.
+# This is the frame size for *labelled* messages, which have an id and a timestamp that the user chose. A label makes an
+# empty record four times as large, so such a frame holds about as many records as a normal one.
 LABELLED_FRAME_BYTES: Final = 4 * FRAME_BYTES
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
 # buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
@@ -219,9 +219,10 @@ class Link(FrameOutbox):
         self._unnumbered_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
-        # The numbers of the next outgoing and the next incoming record, when ``release`` was last called.
+        # These were the numbers of the next outgoing and the next incoming record when ``release`` was last called.
         self._released_at = (0, 0)
-        self.query_records = 0  # ``NodeRpc`` counts the requests that it sends here, and their replies.
+        # This counts the records that ``NodeRpc`` has caused on this link: its requests, and their replies.
+        self.query_records = 0
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
         self.controls: list[TopicControl] = []
         # The peer sent its latest control messages at this time, by its own clock.
@@ -709,8 +710,9 @@ class Link(FrameOutbox):
     def settle(self, now: float, coalesced_below: int = 0) -> bool:
         """Send the pending records. Also send an acknowledgement, if one is due.
 
-        Records below ``coalesced_below`` cause no frame. Otherwise, two nodes that stream to each other would answer
-        each frame with another.
+        Records numbered below ``coalesced_below`` are waiting for more messages to share their frame (see
+        ``pacing.py``), and are no reason to send one. Otherwise, two nodes that stream to each other would answer each
+        frame with another.
 
         Returns False if an acknowledgement will be due later. The caller must then call this method again.
         """
@@ -753,14 +755,14 @@ class Link(FrameOutbox):
         self._timers.wake()
 
     def renew_release(self) -> None:
-        """Keep a release in force in spite of the records that have arrived since, unless this node has sent one."""
+        """Repeat the last ``release``, which incoming records have cancelled, unless this node has sent one since."""
         next_record_at_release, _ = self._released_at
         if next_record_at_release == self.next_record:
             self.release()
 
     @property
     def has_only_queries(self) -> bool:
-        """Whether nothing but this node's queries has used the sessions, so that ending them loses no message."""
+        """Whether only this node's ``NodeRpc`` calls have used the link, so that closing it loses no user's message."""
         sent = self.next_record - 1
         received = self.received_below - 1
         return sent + received == self.query_records

@@ -66,8 +66,10 @@ class LinkTable:
         self._peer_disconnected = peer_disconnected
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}
+        # A link is *awake* while it is connected or has pending work.
         self._awake: dict[Link, None] = {}
-        # ``tick`` visits only these of the awake links. The others are connected and idle, and *rest* until a deadline.
+        # These are the awake links that ``tick`` visits. The other awake links are connected and idle. They *rest*,
+        # which means that ``tick`` skips them until their next deadline.
         self._busy: dict[Link, None] = {}
         # This heap has (deadline, node id). ``_rests_until`` has the earliest entry of each node.
         self._rest_ends: list[tuple[float, str]] = []
@@ -80,7 +82,8 @@ class LinkTable:
         self._clocks = PeerClocks(runtime, self.get)
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
-        # Until a link has had a preamble, publishing need not look for one.
+        # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
+        # flag stays false until any link has had one, so that publishing can skip the search for preambles.
         self.uses_preambles = False
         # ``on_renewed`` is called when a session is replaced although neither node has restarted. Messages of the old
         # session may have been lost, and each node has dropped its state for the other, so the callbacks must

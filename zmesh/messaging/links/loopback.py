@@ -1,4 +1,9 @@
-"""Messages between agents of one node: the next tick of the event loop delivers them, without encoding them."""
+"""Messages between agents of one node: the next tick of the event loop delivers them, without encoding them.
+
+Local messages have flow control too. An agent *holds* the bytes of its messages while they wait in its mailbox or are
+being handled. When all agents together hold ``LOCAL_WINDOW_BYTES``, the *window* is full, and senders wait. A message
+for a *lightly loaded* agent may still pass, so that a slow agent does not block the others.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ LIGHT_LOAD_BYTES: Final = LOCAL_WINDOW_BYTES // 4
 
 
 class _Account(Struct, eq=False):
-    """The credit that one agent holds. It is the credit window of the agent's messages."""
+    """Counts the bytes that one agent holds. The agent's mailbox calls ``release`` when messages are finished."""
 
     outbox: LocalOutbox
     agent_id: int
@@ -43,8 +48,8 @@ class _Account(Struct, eq=False):
 class LocalOutbox(Outbox):
     """Delivers to this node's own mailboxes, in the order of sending, from a callback of the loop.
 
-    It never delivers from within the sender's own call: a handler that sends would recurse, and would run inside its
-    sender's task. All agents share one window, but slow ones that hold all of it make only their own senders wait.
+    A message is never delivered from within the sender's own call. Otherwise, a handler that sends would recurse, and
+    the receiving handler would run inside the sender's task.
     """
 
     __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
@@ -87,7 +92,7 @@ class LocalOutbox(Outbox):
         record_groups = self.take_record_groups()
         number = self._dispatched
         timestamp = self._runtime.wall_ms()
-        # Set before any handler runs, because a handler may send: its records are numbered behind these.
+        # Update this before any handler runs. A handler may send further records, which belong to the next delivery.
         self._dispatched = self.next_record
         self._runtime.statistics.messages_sent += self._dispatched - number
         for record_group, first in _urgent_first(record_groups, number):
@@ -124,7 +129,7 @@ class LocalOutbox(Outbox):
         return now if self._waiting_for else inf
 
     def _let_pass(self) -> None:
-        """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
+        """While the window is full, wake the senders to lightly loaded agents, for up to one frame of messages."""
         if self.budget_base > 0 or not self.waiters:
             return
         lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
@@ -166,9 +171,10 @@ class LocalOutbox(Outbox):
     async def wait_for_room(
         self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
     ) -> None:
-        """Wait for room. A handler may send one message without room, because it may itself hold the missing credit.
+        """Wait until there is room for a message of ``size`` bytes.
 
-        Before its next message it waits until that one has been handled.
+        A handler may send one message without room, because its own agent may hold the missing credit. Before the
+        handler sends a further non-urgent message without room, it waits until the previous one has been handled.
         """
         last_overdrawn = OVERDRAWN.get()
         if self.budget > 0:
@@ -180,7 +186,8 @@ class LocalOutbox(Outbox):
         if last_overdrawn and priority < HIGH:
             with suppress(MessageFailed):
                 await self.handled(last_overdrawn)
-        # Otherwise, a request could be gathered with earlier ones, and get another number than ``next_record``.
+        # End the record group, so that the caller's record gets the number ``next_record``. Otherwise, a request could
+        # join a group of earlier requests, and get a different number.
         self.end_record_group()
         OVERDRAWN.set(self.next_record)
 
@@ -211,7 +218,7 @@ class LocalOutbox(Outbox):
         check_refused(self, number)
 
     def is_sent(self, number: int) -> bool:
-        """Whether the record has been delivered, which is the same within a node."""
+        """Whether the record has been delivered. Within a node, sending and delivering are the same step."""
         return number < self._dispatched
 
     async def sent(self, number: int) -> None:

@@ -148,6 +148,7 @@ class NodeRpc:
             self._trim_pool()
 
     def _add_to_pool(self, link: Link) -> None:
+        """Mark a link as the most recently used one of the pool, unless it was already open for other traffic."""
         node_id = link.node_id
         if node_id in self._pool or link.is_released or not link.transport.is_open:
             self._pool.pop(node_id, None)
@@ -163,7 +164,10 @@ class NodeRpc:
                 self._release(node_id)
 
     def _release(self, node_id: str) -> None:
-        """Close the connections to and from a node. An earlier version closes its own only after ``idle_link_s``."""
+        """Close the connections to and from a node.
+
+        A peer older than version 0.7 cannot be asked to close its connection, and does so only after ``idle_link_s``.
+        """
         link = self._links.get(node_id)
         node = self._registry.table.nodes.get(node_id)
         if link is None or node is None:

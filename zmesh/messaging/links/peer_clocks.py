@@ -15,7 +15,9 @@ from zmesh.security.protocol.chains import show_span
 # A problem is reported if a peer's clock differs from the local clock by more than this. The limit is generous,
 # because the difference is estimated from a frame's timestamp, and a delayed frame looks like a slow clock.
 MAX_CLOCK_SKEW_MS: Final = 300_000
-PROBE_S: Final = 5.0  # At this interval, such a peer is made to send a frame, in case its link is idle.
+# A peer whose clock differs is made to send a frame at this interval, so that a corrected clock is noticed even on an
+# idle link.
+PROBE_S: Final = 5.0
 
 
 class PeerClocks:
@@ -24,7 +26,7 @@ class PeerClocks:
     def __init__(self, runtime: NodeRuntime, link_of: Callable[[str], Link | None]) -> None:
         self._runtime = runtime
         self._link_of = link_of
-        # Maps each peer whose clock differs to how far that clock is ahead.
+        # This maps each peer whose clock differs to its *skew*: how far that clock is ahead of the local one.
         self.skews_ms: dict[str, int] = {}
 
     def compare(self, node_id: str, frame: Frame) -> None:
@@ -52,7 +54,11 @@ class PeerClocks:
         return now if self.skews_ms else inf
 
     def _report(self) -> None:
-        """Name the first peer with each skew. If two peers show the same skew, name this node's own clock too."""
+        """Update the incidents about wrong clocks, so that they match ``skews_ms``.
+
+        Among peers with about the same skew, only the first gets an incident. If there is a second such peer, this
+        machine's clock is probably the wrong one, so this node gets an incident too.
+        """
         reasons: dict[str, str] = {}
         named: dict[str, int] = {}
         for node_id, ahead_ms in self.skews_ms.items():

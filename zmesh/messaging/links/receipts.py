@@ -3,8 +3,9 @@
 ``Receipt`` is what a sender holds. ``DeliveryStatus`` asks the receiver's node whether a message has been handled, and
 answers when other nodes ask. ``EndedSessions`` remembers the last numbers of sessions that are over.
 
-Nothing is stored for a message unless its outcome is wanted. A message has been handled unless it waits in a mailbox,
-a handler works on it, or it is in the loss log.
+The receiving node stores nothing about a message unless the sender asks for its *outcome*: handled, or the cause of its
+loss. The outcome is found by elimination. A message that has arrived has been handled, unless it is in a mailbox, in a
+running handler, or in the log of lost messages.
 """
 
 from __future__ import annotations
@@ -179,7 +180,8 @@ class DeliveryStatus:
         self._thread = LoopThread(runtime.loop)
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
-        # A peer counts as supporting requests for ranges once it has answered one. Earlier versions never do.
+        # This says whether a peer accepts one ``AskOutcome`` for a whole range of messages. It becomes true once the
+        # peer has answered such a request, which older zmesh versions never do.
         self._supports_ranges: dict[Outbox, bool] = {}
         # These messages were handled in this tick of the loop, and are reported together as ranges.
         self._unreported: dict[Outbox, list[int]] = {}
@@ -201,7 +203,7 @@ class DeliveryStatus:
             await future
         finally:
             futures.remove(future)
-            # A different list belongs to receipts that have asked since.
+            # Remove the empty list, unless it has been replaced by the list of receipts that asked later.
             if not futures and asked.get(number) is futures:
                 del asked[number]
 
@@ -290,8 +292,11 @@ class DeliveryStatus:
         origin = outbox.origin
         losses = self._runtime.losses
         if not numbers.start:
+            # The number 0 is the peer's probe for the support of ranges (see ``ask``).
             _report_handled(outbox, [0])
         elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
+            # None of the messages is lost or awaits authorization. So each one has been handled, unless it is still
+            # queued or in a running handler.
             are_open = self._mailboxes.handlers.open_among(origin, numbers)
             _report_handled(outbox, [number for number in numbers if number not in are_open])
             for number in sorted(are_open):
@@ -346,7 +351,7 @@ def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
 
 
 def _ranges(numbers: Iterable[int]) -> Iterator[range]:
-    """The numbers as ranges, each of at most ``MAX_ASKED``."""
+    """Combine consecutive numbers into ranges of at most ``MAX_ASKED``: 1, 2, 5 gives range(1, 3) and range(5, 6)."""
     start = stop = 0
     for number in numbers:
         if number != stop or stop - start == MAX_ASKED:
@@ -399,7 +404,10 @@ class EndedSessions:
         return self._sent.get(prefix, 0)
 
     def received(self, prefix: str) -> tuple[int, Origin | None]:
-        """The number below which all messages of the session have arrived, and their origin while one is here."""
+        """Return the number below which all messages of the session have arrived, and the session's ``Origin``.
+
+        The origin is None once nothing refers to it any more. For an unknown session, the result is ``(0, None)``.
+        """
         below, origin = self._received.get(prefix, (0, None))
         return below, origin() if origin is not None else None
 

@@ -1,4 +1,8 @@
-"""The reserve with which urgent messages pass a link that other messages have filled."""
+"""Lets urgent messages pass a link that other messages have filled.
+
+Two limits apply to a link. The receiver's *credit* leaves ``room_bytes``, and the *congestion window* of the network
+path leaves ``path_room_bytes``. The *reserve* is the amount by which urgent records may exceed these limits.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,7 @@ class UrgentReserve:
         )
 
     def take_ignoring_credit(self, priority: int, size: int) -> bool:
+        """Like ``take``, but check only the congestion window. Answers use this, because they need no credit."""
         if priority < HIGH:
             return False
         if self._sending.path_room_bytes > 0:
@@ -49,8 +54,10 @@ class UrgentReserve:
         """How many bytes this urgent priority may send, if pending records and woken senders leave ``room`` bytes."""
         credit = self._sending.room_bytes
         path_room = self._sending.path_room_bytes
+        # This many bytes are promised to the pending records and to the senders that were already woken.
         promised = min(credit, path_room) - room
         unused = max(INLINE_BYTES, self._sending.congestion.chunk_bytes) - self.used_bytes.get(priority, 0)
+        # Each of the two limits allows what is not promised yet, plus its reserve. The tighter limit applies.
         return min(credit - promised + RESERVE_BYTES, max(0, path_room - promised) + unused)
 
     def admits_any(self, waiters: PriorityQueue[WaitingSender], room: int) -> bool:

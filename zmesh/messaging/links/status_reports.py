@@ -1,6 +1,9 @@
 """Reports on messages by their ids, for this node and for other nodes that ask.
 
-Nothing is stored for a report: it follows from the message's number, the sessions, the mailboxes and the loss log.
+A report says how far a message has come, for example whether it was sent, handled or lost. Nothing is stored for this
+purpose. An id that zmesh generates has the form ``sender:session:receiver:number``, such as
+``alpha:18f2a6c41d0:beta:2a``, with both numbers in hexadecimal. The report is derived by looking that number up in the
+link's session, the mailboxes and the log of lost messages.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ class MessageReports:
         self._links = links
         self._local = local
         dispatcher.register_control(AskMessageReport, self.asked)
-        # These functions are asked first about an id that no session has made. The journal registers one.
+        # These functions are asked first about an id that ``parse_message_id`` rejects, such as that of a durable
+        # message. The journal of durable messages registers one.
         self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []
         # These functions report on published messages.
         self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []
@@ -151,7 +155,7 @@ _DURABLE_ID: Final = re.compile(r"[0-9a-f]{12}:[0-9a-f]+:[0-3]:[0-9a-f]+")
 
 
 def is_durable_id(message_id: str) -> bool:
-    """Whether an id looks like one that a journal gave."""
+    """Whether an id has the form of a durable message's id."""
     return _DURABLE_ID.fullmatch(message_id) is not None
 
 
@@ -166,5 +170,6 @@ def parse_message_id(message_id: str) -> MessageIdParts | None:
         parsed = MessageIdParts(sender, session, ":".join(receiver), int(number, 16))
     except ValueError:
         return None
-    # Session numbers are at least as large as a clock in milliseconds. Other ids were chosen by users.
+    # A session number is based on the time in milliseconds, so it needs more than 32 bits. An id with a smaller number
+    # only looks like a generated one, and was chosen by a user.
     return parsed if session_number >> 32 else None

@@ -1,4 +1,9 @@
-"""The messages that wait in a mailbox, and the limits on the memory and credit that they use."""
+"""The messages that wait in a mailbox, and the limits on the memory and credit that they use.
+
+A received message *holds credit*: it counts against the flow control window of its link, which all agents of this node
+share. A waiting message can instead be *buffered*: its credit returns to the sender early, and ``BufferedBytes`` counts
+its memory. A sender is *held* once a full mailbox has told it to pause its messages for that agent.
+"""
 
 from __future__ import annotations
 
@@ -174,11 +179,15 @@ class Backlog:
         self._buffered_bytes.release(batch, count * batch.credit_bytes)
 
     def release(self, batch: Batch, count: int) -> None:
-        """Return the credit of messages that have left. The order matters: ``stop_counting`` may buffer the batch."""
+        """Return the credit of messages that have left the backlog, and stop counting them against its limit.
+
+        The credit must be returned first, because ``stop_counting`` may turn the batch into a buffered one.
+        """
         self.return_credit(batch, count)
         self.stop_counting(batch, count)
 
     def drop_unwanted(self, now: float) -> None:
+        """Drop the batches that have expired, or whose requests nobody waits for. Durable messages stay."""
         may_end = (each for each in self._queue if each.deadline is not None or each.reply_to is not None)
         for batch in [batch for batch in may_end if not batch.is_durable and batch.is_useless(now)]:
             count = batch.left
@@ -201,7 +210,11 @@ class Backlog:
             callback()
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
-        """Drop the messages that are no longer allowed. A batch has one sender and topic, unless it is retained."""
+        """Drop the messages that the policy no longer allows.
+
+        The messages of a batch share their sender and topic, so only the first is checked. Batches of retained messages
+        are the exception, and are checked message by message.
+        """
         for batch in list(self._queue):
             rest = list(batch.messages)
             batch.messages = iter(rest)
@@ -251,6 +264,7 @@ class Backlog:
             victim = self._victim()
             size = max(1, victim.credit_bytes)
             excess_bytes = pressure.queued_bytes - self._limit_bytes
+            # Find how many messages must go to satisfy both the limit on their number and the limit on their size.
             excess = max(pressure.queued - self._limit, (excess_bytes + size - 1) // size)
             count = min(max(1, excess), victim.left, pressure.queued)
             dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
@@ -296,7 +310,11 @@ class BufferedBytes:
         self._held_credit: dict[CreditWindow, int] = {}
 
     def reserve(self, credit_window: CreditWindow, size: int) -> int:
-        """Count ``size`` more bytes if any room is left, even too little. Returns the previous room, or 0 if full."""
+        """Count ``size`` more bytes as buffered, unless the link's buffer is full.
+
+        The bytes are accepted even if they exceed the remaining room. Returns the room before this call, or 0 if the
+        buffer was full and nothing was counted.
+        """
         buffered = self.by_window.get(credit_window, 0)
         if buffered >= self._limit:
             return 0

@@ -1,4 +1,4 @@
-"""``Batch``: messages on their way to one agent. ``WaitingBatches`` finds one that waits, in whichever mailbox."""
+"""``Batch`` holds messages on their way to one agent. ``WaitingBatches`` finds queued batches by message number."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     is_stream: bool = False  # The requests ask for streams.
     stream_state: dict[int, StreamState] | None = None  # The key is a request's number.
     is_of_link: bool = False  # The credit belongs to a link, which all agents of this node share.
-    # The headers that all messages share, or ``NO_TRACE`` or ``OWN_TRACES``. With None, they are unknown.
+    # These are the trace headers that all messages share. ``NO_TRACE`` means that they have none, ``OWN_TRACES`` that
+    # each message has its own, and None that the headers are unknown.
     trace: TraceHeaders | None = None
     lost: str | None = None  # If set, the requester is gone, and gets this reason if it comes back.
     agent_id: int = 0  # The batch waits in this agent's backlog.
@@ -121,7 +122,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
 
 class CreditWindow(Protocol):
-    """The grantor of the credit that messages use while they wait or are handled."""
+    """The flow control of a batch's source, such as a link. Messages use its credit until they are finished."""
 
     def release(self, size: int) -> None:
         """Take ``size`` bytes of credit back."""
@@ -161,7 +162,7 @@ class WaitingBatches:
             del self._by_origin[batch.origin]
 
     def among(self, origin: Origin, numbers: range) -> Iterator[tuple[Batch, range]]:
-        """The batches in which some of these messages wait, each with the numbers of those."""
+        """Yield ``(batch, waiting)`` for each batch in which some of ``numbers`` wait. ``waiting`` is their range."""
         batches = self._by_origin.get(origin, ())
         start = max(0, bisect_right(batches, numbers.start, key=FIRST) - 1)
         for at in range(start, len(batches)):

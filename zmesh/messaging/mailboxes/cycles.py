@@ -1,4 +1,9 @@
-"""Limits the work that a handler may create for its own agent (docs/design/06-the-life-of-a-message.md)."""
+"""Limits the work that a handler may create for its own agent (docs/design/06-the-life-of-a-message.md).
+
+A *cycle* exists when a handler sends messages that its own agent may have to handle. For example, a crawler's handler
+sends each link that it finds to the crawler. Ordinary backpressure would deadlock here: the handler would wait for room
+in a mailbox that gets room only when the handler returns.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,8 @@ from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 
-# This much may wait in one cycle. With large flow control windows, the limit is ``MIN_CYCLE_WINDOWS`` of them instead.
+# At most this many bytes of messages may wait in one cycle. If ``MIN_CYCLE_WINDOWS`` flow control windows are larger
+# than that, their size is the limit instead.
 MAX_CYCLE_BYTES: Final = 64 * 1024 * 1024
 MIN_CYCLE_WINDOWS: Final = 4
 # A waiting message needs about this much memory in addition to its payload.
@@ -39,8 +45,8 @@ class CycleLimiter:
     """Replaces backpressure for handlers that send to their own agent, capability, queue group or topic.
 
     Such a handler must not wait for room in a mailbox, because it may be the one that has to make that room. Its
-    messages may therefore exceed the usual limits, up to ``limit_bytes``. At that limit, a call waits, unless
-    that is a deadlock. It then raises ``MailboxFull``.
+    messages may therefore exceed the usual limits, up to ``limit_bytes``. At that limit, the sending call waits for the
+    backlog to shrink. If ``WaitGraph`` finds that this wait is a deadlock, the call raises ``MailboxFull``.
     """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes) -> None:

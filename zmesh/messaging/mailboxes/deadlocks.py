@@ -1,4 +1,8 @@
-"""Detects deadlocks among the handlers that wait at the limit of a cycle."""
+"""Detects deadlocks among handlers that send messages to their own agents.
+
+When too many such messages are unhandled, ``CycleLimiter`` (``cycles.py``) makes the sending *call* wait until a
+receiver makes room. If the handlers of all those receivers are waiting in the same way, none can ever continue.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ from zmesh.messaging.mailboxes.mailbox import STUCK_S
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 
-# This returns the agents that can make room for a waiting call. It returns none if the wait ends in any case.
+# This function returns the agents that can make room for a waiting call. It returns an empty list if the wait will end
+# without the help of any agent.
 Receivers = Callable[[], list[AgentLocation]]
 
 
@@ -34,9 +39,9 @@ class _WaitingCall(Struct, eq=False):
 class WaitGraph:
     """A wait-for graph of agents.
 
-    An agent is *blocked* if each of its handlers is known to await a call that waits for room. It is deadlocked if all
-    agents that it waits for, directly or not, are blocked too. Time alone proves nothing: the call may come from a
-    background task, while the handlers are only slow.
+    An agent is *blocked* if each of its running handlers is known to await a call that waits for room. A blocked agent
+    is *deadlocked* if all agents that it waits for, directly or indirectly, are blocked too. A long wait alone does not
+    prove a deadlock: the call may come from a background task, while the handlers are merely slow.
     """
 
     def __init__(self, node_id: str, mailboxes: Mailboxes) -> None:
@@ -76,8 +81,10 @@ class WaitGraph:
         """Whether a local agent can never continue. Its call has seen no progress for ``stalled_s``."""
         own = AgentLocation(self._node_id, agent_id)
         if stalled_s < STUCK_S:
-            # Between two agents, credit may still be on its way.
+            # This early, only an agent that waits for nobody but itself is certain to be deadlocked. If it waits for
+            # another agent, that agent's credit may still be on its way.
             return self.awaited_by(agent_id) == [own]
+        # Visit every agent that this one waits for, directly or indirectly. One that waits for nobody can continue.
         reached = {own: None}
         unvisited = [own]
         are_all_blocked = True
@@ -104,7 +111,8 @@ class WaitGraph:
         return blocking if len(blocking) >= mailbox.running else []
 
     def _blocking(self, calls: Iterable[_WaitingCall]) -> list[_WaitingCall]:
-        """For each handler that is known to await any of the calls, return one of those."""
+        """Return the calls that block handlers: one of ``calls`` for each handler that is known to await any."""
+        # A handler may await the caller directly, or through the exit of the ``TaskGroup`` that the caller belongs to.
         by_future = {future: call for call in calls for future in (call.caller, task_group_exit(call.caller))}
         blocking = []
         for task in self._mailboxes.handlers.tasks():

@@ -53,8 +53,9 @@ CANCEL_GRACE_S: Final = 5.0
 REPLY = Kind.REPLY
 ITEM: Final = Kind.ITEM
 _NOT_RUNNING: Final[Any] = None
-# In a handler, and in the tasks it starts: the number of the last record that it sent within its node without credit,
-# or 0. Outside of handlers it is None.
+# A handler may send one message within its node without credit (see ``LocalOutbox.wait_for_room``). In a handler and in
+# the tasks that it starts, this variable holds the record number of the last such message, or 0 if there was none.
+# Outside of handlers it is None.
 OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("zmesh_overdrawn", default=None)
 
 
@@ -131,7 +132,8 @@ def describe_error(error: BaseException) -> tuple[str, str]:
         error_text = f"(str() of the exception raised {type(broken).__name__})"
     # A file name in the text may have half of a surrogate pair.
     error_text = encodable(error_text)
-    # The reserved names say something about this agent. If its handler raises one, that is about another agent.
+    # A reserved name such as ``MailboxFull`` tells the requester that its request could not reach this agent's handler.
+    # If the handler itself raises such an error, the error concerns another agent, so it gets a different name.
     if error_type in RESERVED_ERRORS:
         error_type = f"zmesh.{error_type}"
     return error_type, error_text
@@ -148,7 +150,10 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
 
 
 def is_unchanged(context: contextvars.Context, original: contextvars.Context) -> bool:
-    """Whether a copy of a context still has the same values. While no variable is set, that compares two pointers."""
+    """Whether a copy of a context still has the same values.
+
+    This is fast if no variable was set in the copy, because Python then compares only two pointers.
+    """
     try:
         return context == original
     except Exception:  # noqa: BLE001  # A new value may refuse to be compared, as a NumPy array does.
@@ -459,7 +464,7 @@ def check_no_answer(message: AgentMessage, result: object) -> None:
 
 
 def _why_not_run(result: object) -> str:
-    """The error text for a result whose code, or a part of it, has not run; empty for any other."""
+    """Return an error text if ``result`` is a coroutine or plain generator, whose code has not run. Else return ""."""
     if inspect.iscoroutine(result):
         # Otherwise Python would also warn that the coroutine was never awaited.
         result.close()
@@ -549,7 +554,8 @@ def _checked(item: object, max_bytes: int) -> bytes:
 
 
 MAX_RECENT_ERRORS: Final = 3
-# A requester gives up at its own deadline, and may say so a moment before the deadline has come on this node.
+# A requester cancels its request at its own deadline, which can be slightly earlier than the deadline on this node. A
+# cancellation this close to the deadline still counts as a timeout.
 EARLY_S: Final = 0.05
 TIMED_OUT: Final = "RequestTimeout: the agent did not reply before the caller's deadline"
 
@@ -570,7 +576,7 @@ class AgentFailures:
         self._add(f"{error_type}: {error_text}"[:MAX_DETAIL_CHARS], 1)
 
     def given_up(self, deadline: float | None, count: int = 1) -> None:
-        """Count requests that end without an answer, unless their requester has cancelled them ahead of time."""
+        """Count abandoned requests as timeouts, unless their requester has cancelled them well before the deadline."""
         if count and deadline is not None and self._clock() > deadline - EARLY_S:
             self._add(TIMED_OUT, count)
 
@@ -609,7 +615,11 @@ class FailureReporter:
         self._tracing = tracing
 
     def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
-        """Report a handler's exception. One with which it rejects a request is only sent to the requester."""
+        """Report a handler's exception.
+
+        If the exception is an expected rejection of a request, such as ``InvalidArguments``, it is only sent to the
+        requester, and does not count as a failure.
+        """
         if self._tracing.is_on:
             self._tracing.failed(error)
         expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)

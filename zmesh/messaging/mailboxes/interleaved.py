@@ -1,8 +1,12 @@
 """Delivers INTERLEAVED record groups, whose messages alternate between agents.
 
-The general path gives the messages of each agent their own ``Batch`` and their own eager start, which cost more than a
-single message. Here, consecutive messages share both until a handler suspends. The order of messages is that of the
-general path. ``perf/cliffs.py`` measures the gain.
+Such a group lists an *address* (receiver, sender, message type) for each message in its ``correlations`` field.
+Messages beyond the end of that list repeat the last address.
+
+The *general path*, ``RecordDispatcher.deliver``, would need a new ``Batch`` and a new *start* of a coroutine (see
+``EagerStarter``) whenever the address changes. Those cost more than a single message. Here, consecutive messages share
+one batch and one coroutine until a handler suspends. The order of messages is the same as on the general path.
+``perf/cliffs.py`` measures the gain.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, s
 from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES, message_ids
 from zmesh.messaging.runtime import NodeRuntime
 
-# With fewer messages than this on average, the general path is faster.
+# If the started coroutines handle fewer messages than this on average, the general path is faster.
 MIN_MESSAGES_PER_START: Final = 3
 
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
@@ -46,17 +50,21 @@ class InterleavedDelivery:
         """See ``RecordDispatcher.deliver``."""
         runtime = self._runtime
         mailboxes = self._mailboxes
+        # ``direct`` is the number of leading messages whose handlers may be called from here.
         direct = len(record_group.correlations or ()) // ADDRESS_FIELDS
         if direct < len(record_group.payloads):
             # The messages that share the last address are delivered as one batch.
             direct -= 1
         if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
+            # Only the general path reports outcomes to waiting senders, and creates tracing spans.
             direct = 0
         messages = _messages(record_group, direct, first, timestamp, outbox.origin)
         starter = mailboxes.handlers.starter
         held = 0
         taken = 0
         starts = 0
+        # Each pass starts one coroutine. Stop when the direct messages are done, or when the coroutines take too few
+        # messages each. ``held`` counts the messages that still use credit.
         while (starts - 1) * MIN_MESSAGES_PER_START <= taken < direct:
             starts += 1
             batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
@@ -66,6 +74,7 @@ class InterleavedDelivery:
             number = work.message._number
             taken = number - first + 1
             if work.mailbox is None:
+                # The coroutine stopped at a message that it could not handle at once.
                 single = _record_group_of(work.message)
                 held += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
             elif work.task is not None:

@@ -115,8 +115,9 @@ class Mailbox:
         self._max_bytes = max_bytes
         self.delivered = 0
         self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
-        # While messages wait, this optional function replaces the handler. It gets a message and a deque of the next
-        # ones, which it may pop from the left and handle, in any thread. Only its last message may fail.
+        # While messages wait, this optional function replaces the handler. It gets one message, and a deque of the
+        # following ones. It may pop further messages from the left of the deque and handle them, in any thread. If it
+        # raises, the exception counts as the failure of the last message that it took.
         self.batch_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
@@ -143,7 +144,8 @@ class Mailbox:
         # The subscribers of typed topics describe themselves here, for the incident that reports them as stuck.
         self.subscriber = ""
         self.stuck_after_s = STUCK_S
-        # The backlog is about to move to a successor. Returning a part of it to its publishers would change the order.
+        # This is true while the backlog is about to move to the agent that replaces this one. ``return_queued`` then
+        # does nothing, because returning some messages to their publishers would change their order.
         self.is_handing_over = False
         self._has_dropped_answer = False
         self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
@@ -526,6 +528,8 @@ class Mailbox:
         work.batch = batch
         backlog = self.backlog
         previous = None
+        # Continue while the next message needs no special treatment, the mailbox is within its limits on handlers and
+        # credit, and the previous handler has left this task unchanged.
         while (
             (waiting := self._batches.peek_if_uniform()) is not None
             and (waiting is previous or self._is_plain(waiting))
@@ -562,7 +566,7 @@ class Mailbox:
         return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
 
     def _advance(self, work: RunningHandler, waiting: Batch) -> None:
-        """End the message of a running handler, and give it the next one of ``waiting``, which is the first batch."""
+        """Finish the current message of ``work``, and give it the next one from the first batch, ``waiting``."""
         batch = work.batch
         keeps_credit = False
         if (

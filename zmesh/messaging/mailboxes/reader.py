@@ -88,6 +88,7 @@ class BacklogReader:
                 raise
 
     def _take_from(self, batch: Batch) -> AgentMessage | None:
+        """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left."""
         if batch.deadline is not None and self._clock() > batch.deadline:
             self._backlog.release(batch, self._reporter.expired(batch))
         for message in batch.messages:
@@ -155,9 +156,10 @@ class BacklogReader:
 
 
 class ReadMessages:
-    """The durable message that each task has read last while it iterates over an agent.
+    """Tracks the durable message that each task has read last while it iterates over an agent.
 
-    The message is done when the task asks for the next one, or has ended.
+    A durable message must be confirmed once it is handled, but an ``async for`` loop has no handler that returns. The
+    message therefore counts as finished when its task asks for the next message, or when that task has ended.
     """
 
     def __init__(

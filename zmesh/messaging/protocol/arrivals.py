@@ -1,4 +1,9 @@
-"""Tells a lost frame from one that is still queued behind the frames of other topics."""
+"""Distinguishes a lost frame from one that is still queued behind the frames of other topics.
+
+A subscriber that sees a *gap* in a topic's message numbers asks the publisher for a *repair*, which is a
+retransmission. But published frames arrive on two *paths*, the publish socket and the link, and the missing frame may
+merely be on the slower one. This module estimates how long to wait before asking.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,8 @@ from zmesh.messaging.protocol.topics import GAP_WAIT_S
 
 # A path that has delivered nothing for this long counts as empty.
 DRAINED_S: Final = 0.2
-# A repair is postponed for at most this long. Even after ``MAX_TRANSIT_S``, it must arrive within ``LAG_LIMIT_S``.
+# A repair request is postponed for at most this long. The limit lets the repair arrive before the publisher stops
+# waiting for this node (``LAG_LIMIT_S`` in ``topics.py``), even if the gap was noticed only after ``MAX_TRANSIT_S``.
 MAX_POSTPONED_S: Final = 1.5
 
 
@@ -53,6 +59,7 @@ class FrameArrivals:
         until = -inf
         for last in (self.socket, self.link):
             if last.published_at_ms < gap.published_by_ms:
+                # This path is still delivering frames from before the gap, so the missing one may follow.
                 until = max(until, last.arrived_at + DRAINED_S)
             elif last.published_at_ms == gap.published_by_ms:
                 # This may be the frame that has revealed the gap, so it must not delay a repair for long.

@@ -36,7 +36,7 @@ class PriorityQueue(Generic[T]):
         self.length = 0  # Hot paths read this, because ``bool`` and ``len`` would call a method.
         self._last = 0  # ``choose`` last found only items of this priority.
         self._contests = 0  # Counts the choices between several priorities.
-        # For each priority, the value of ``_contests`` when it was last served ahead of a higher one.
+        # For each priority, this holds the value of ``_contests`` when it was last served ahead of a higher priority.
         self._served = [0] * PRIORITIES
 
     def __len__(self) -> int:
@@ -82,7 +82,10 @@ class PriorityQueue(Generic[T]):
         return queue[0] if queue else None
 
     def peek_if_uniform(self) -> T | None:
-        """The item to serve now, if all items have the priority that ``choose`` last found alone."""
+        """Return the next item if all items are known to have the same priority, and otherwise None.
+
+        For speed, this checks only the priority that ``choose`` has last found to be the only one.
+        """
         queue = self._queues[self._last]
         return queue[0] if queue and len(queue) == self.length else None
 
@@ -139,7 +142,7 @@ W = TypeVar("W", bound=Ticketed)
 
 
 class TicketQueue(PriorityQueue[W]):
-    """A queue that accepts items back: their tickets give them their old position."""
+    """A priority queue that orders each priority by ticket, so that an item that is put back regains its position."""
 
     __slots__ = ("_contested_rounds",)
 
@@ -251,7 +254,10 @@ S = TypeVar("S", bound=Hashable)
 
 
 class SenderAllowance(Struct, Generic[S], frozen=True):
-    """Tell a sender to hold messages up to ``priority`` after ``allowance`` more. None: it need not hold any."""
+    """An instruction to a sender: send ``allowance`` more messages of up to ``priority``, and then hold them back.
+
+    An allowance of None releases the sender, which then need not hold back any messages.
+    """
 
     source: S
     priority: int
@@ -266,15 +272,17 @@ class _HeldSource(Struct):
 class MailboxBackpressure(Generic[S]):
     """The receiver's half of backpressure: tells the senders of one full mailbox to wait, and when to continue.
 
-    The window of a link limits what a whole node takes in. Without more, messages for one slow agent would fill it and
-    block those for all other agents. So the senders to a full mailbox are told to hold their messages for it. Messages
-    already on their way are still accepted. Once the mailbox is half empty, its room is shared equally among these
-    senders. A sender that has not used half of its share when the mailbox is empty is released. (If all were released
-    at the half, each could send a whole window, and the mailbox would swing between empty and full.)
+    A link's flow control window limits what a whole node takes in. With only that limit, the messages for one slow
+    agent would fill the window, and block those for all other agents. So the senders to a full mailbox are *held*: they
+    are told to keep their messages for that agent. Messages already on their way are still accepted.
+
+    Once the mailbox is half empty, each held sender gets an equal share of the room as its *allowance*. When the
+    mailbox is empty, a sender that has not used half of its share is released. Releasing all senders as soon as the
+    mailbox is half empty would let each send a whole window, and the mailbox would swing between empty and full.
 
     HIGH and CRITICAL messages are held back only if they alone fill a quarter of the mailbox.
 
-    Every input returns the messages for the senders, in order.
+    The methods return the instructions that the caller must send to the senders, in order.
     """
 
     def __init__(self, limit: int, limit_bytes: int) -> None:
@@ -341,7 +349,10 @@ class MailboxBackpressure(Generic[S]):
         return self.allot_room()
 
     def passed(self, source: S, count: int) -> list[SenderAllowance[S]]:
-        """Count ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
+        """Count ``count`` messages that went straight to a handler, without waiting in the mailbox.
+
+        They use up their sender's allowance like any others, so the sender may now get more, or be released.
+        """
         if source not in self.held:
             return []
         return self.arrived(source, count, size=0) + self.departed(count, size=0)
@@ -374,6 +385,8 @@ class MailboxBackpressure(Generic[S]):
                 held.granted = held.granted + more
                 held.level = NORMAL
                 updates.append(SenderAllowance(source, NORMAL, more))
+        # No sender needs an update until its share has grown to twice its unused allowance. Compute the queue length at
+        # which that first happens, so that ``departed`` can skip this method until then.
         least = min((held.granted for held in self.held.values()), default=0)
         self._allot_at = max(0, min(self._limit // 2, self._limit - 2 * least * len(self.held)))
         return updates

@@ -193,10 +193,15 @@ class CongestionWindow:
             self._measure(now, newest, peer_time)
 
     def _measure(self, now: float, frame: _SentFrame, arrived_at: float) -> None:
+        """Update the delay measurements and the window from one acknowledged frame.
+
+        ``arrived_at`` is the peer's timestamp on the acknowledgement.
+        """
         round_trip_s = max(now - frame.sent_at, 1e-6)
         one_way_s = arrived_at - frame.sent_at
         in_flight = frame.in_flight_bytes
         if frame.sent_at > self._draining_since and in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES:
+            # The window was shrunk to drain the queue, and this frame found the path nearly empty. Measure afresh.
             self._forget_path()
         self._base_s = min(self._base_s, round_trip_s)
         self._one_way_base_s = min(self._one_way_base_s, one_way_s)
@@ -212,6 +217,7 @@ class CongestionWindow:
         # The window must also cover the time that acknowledgements wait behind the peer's own data.
         return_queue_s = min(max(round_trip_s - queued_s - self._base_s, 0.0), MAX_QUEUE_S)
         target_s = min(max(2 * self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        # The new estimate is the bandwidth times the time that the window must cover, limited by ``MAX_GROWTH``.
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
@@ -264,6 +270,7 @@ class CongestionWindow:
         return True
 
     def next_deadline(self) -> float | None:
+        """Return when a silent peer counts as stalled or, if no frame is being timed, when the window is reset."""
         if self._mode is not _Mode.MEASURING:
             return None
         if not self.measured:

@@ -8,7 +8,8 @@ This module also defines the payloads of zmesh's internal records, such as contr
 ``durable/codec.py``.
 
 All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
-new field can be added at the end.
+new field can be added at the end. "Revision 7" means the protocol of zmesh 0.7 or later, and so on. A *ticket* is a
+request id, which the answer repeats.
 """
 
 from __future__ import annotations
@@ -475,6 +476,7 @@ def _check_header(frame: ReceivedFrame) -> None:
             "invalid frame: it has records but no sequence number, or a sequence number but no records",
         )
     if frame.bundle or (frame.record_groups and frame.bundle is not None):
+        # Each bundled payload needs an empty placeholder among the frame's first records.
         placeholders = [payload for record_group in frame.record_groups for payload in record_group.payloads][
             : len(frame.bundle)
         ]
@@ -1072,7 +1074,7 @@ class GroupState(enum.IntEnum):
 
 
 class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """The record of a durable queue group. Of two records of one group, the greater one counts."""
+    """The record of a durable queue group. If two records describe the same group, the one that sorts last wins."""
 
     pattern: _TopicName
     queue: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -1085,13 +1087,14 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     function: Annotated[str, Meta(max_length=255)]
     # The group was created on this machine.
     machine: Annotated[str, Meta(max_length=255)]
-    # The group last had a member at this time. The latest time counts, whichever record has it.
+    # The group last had a member at this time. When two records are merged, the later of their times is kept.
     seen_ms: WireNumber
     # This node has written and signed this version.
     author: Annotated[str, Meta(max_length=255)] = ""
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
-    is_revision_8: bool = False  # A member of version 0.8 sets it. An earlier one drops it when it writes the record.
+    # A member of version 0.8 or later sets this flag. An older node drops the flag when it rewrites the record.
+    is_revision_8: bool = False
 
     @property
     def key(self) -> tuple[str, str]:
@@ -1139,7 +1142,8 @@ class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
 
 
-MAX_LETTERS: Final = 1000  # So many numbers fit into one record, and so many listed dead letters take about 1 MB.
+# The numbers of this many dead letters fit into one record, and a listing of this many takes about 1 MB.
+MAX_LETTERS: Final = 1000
 
 
 class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):

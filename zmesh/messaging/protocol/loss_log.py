@@ -1,7 +1,8 @@
 """A bounded log of the messages that were not delivered or not handled: which, why and when.
 
-An entry is one message, or consecutive messages of a session that were lost for the same cause. The counts are
-complete, although old entries are evicted.
+An entry describes one message, or consecutive messages of a session that were lost for the same cause. A session is
+identified by the *prefix* of its message ids: each id is that prefix, followed by the message's number in hexadecimal.
+Old entries are evicted, but the counts per cause include all losses.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from zmesh.base.public import exported_from
 MAX_ENTRIES: Final = 10_000
 # The log remembers for this many sessions which of their entries were evicted.
 MAX_SESSIONS: Final = 1_000
-# Messages are superseded all the time, so only a few are listed. They must not hide the other losses.
+# A message is *superseded* when a newer one replaces it for a ``newest=True`` subscriber. That happens all the time, so
+# only this many such entries are listed. More would hide the other losses.
 MAX_SUPERSEDED_LISTED: Final = 20
 # A detail is cut to this many characters, because a handler's error may be of any length.
 MAX_DETAIL: Final = 500
@@ -103,7 +105,7 @@ class LossLog:
 
     An entry beyond the limit evicts the oldest one. For the session of the evicted entry, the log keeps the number
     below which entries may be missing. So it can distinguish a message that was not lost from one whose entry is gone.
-    Superseded messages have as many entries of their own, so that they evict no others.
+    Superseded messages are kept in a separate queue with the same limit, so that they do not evict other entries.
     """
 
     def __init__(self, limit: int = MAX_ENTRIES) -> None:
@@ -142,7 +144,7 @@ class LossLog:
             self._evict_oldest()
 
     def _add_superseded(self, new: _Entry) -> None:
-        """Extend a recent entry, if these messages follow it."""
+        """Record superseded messages. If they directly follow those of a recent, similar entry, extend that entry."""
         for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED):
             old = entry.loss
             loss = new.loss
@@ -177,7 +179,7 @@ class LossLog:
         return number >= end and not self.may_have_forgotten(prefix, number)
 
     def may_have_forgotten(self, prefix: str, number: int) -> bool:
-        """Whether this message may have had an entry that was replaced."""
+        """Whether the log may have evicted an entry for this message."""
         return number < self._missing.get(prefix, 0)
 
     def _evict_oldest(self) -> None:

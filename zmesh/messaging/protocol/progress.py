@@ -1,4 +1,7 @@
-"""``Progress``, apart from the frames that carry it: attached clients import it, and must start quickly."""
+"""``Progress``: what a handler reports to its caller while it works on a request.
+
+The class has its own module because client processes import it. They must start quickly, so they avoid ``frames.py``.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 ``SendSession`` numbers frames and holds them until they are acknowledged. ``ReceiveSession`` says which frames to
 deliver, and ``Reassembly`` joins the chunks of large messages.
+
+A *session* is the numbered stream of records in one direction. *Credit* is the number of bytes that the receiver allows
+the sender to send. A *probe* is a frame without records that asks for an immediate acknowledgement (*ack*).
 """
 
 from __future__ import annotations
@@ -18,8 +21,8 @@ from zmesh.errors import ProtocolViolation, check
 from zmesh.messaging.protocol.congestion import MEASURED_BYTES, CongestionWindow
 from zmesh.messaging.protocol.frames import Kind
 
-# zmesh fills these records with many messages or keys, whatever ``max_message_bytes`` is. Refusing one would stall its
-# sender for good.
+# zmesh fills records of these kinds with many messages or keys, regardless of ``max_message_bytes``. Refusing one would
+# stall its sender forever, so their size limit is at least ``MIN_BATCH_LIMIT_BYTES``.
 BATCH_KINDS: Final = frozenset({Kind.DURABLE_BATCH, Kind.DURABLE_ACK, Kind.TREE, Kind.STATE})
 MIN_BATCH_LIMIT_BYTES: Final = 8 * 1024 * 1024
 
@@ -90,8 +93,9 @@ ACK_DELAY_S: Final = 0.001
 # This longer delay applies to records whose sender does not wait for the acknowledgement. It covers a thread hand-off
 # or an fsync before the reply, and is far below the time after which a peer counts as late.
 LONG_ACK_DELAY_S: Final = 0.01
-# An acknowledgement costs as much as a small frame. So a frame of messages that follows another within this time shares
-# its acknowledgement with those of the next such period. Three periods stay below the time after which a peer is late.
+# An acknowledgement costs as much as a small frame. So if frames of messages follow each other within this time, the
+# acknowledgement is delayed by this time too, and covers all frames that arrive meanwhile. Three times this delay is
+# still below the time after which a peer counts as late.
 SHARED_ACK_S: Final = 0.04
 # Only frames up to this size count as small. The senders on a congested link fill larger ones, and wait for each ack.
 SMALL_FRAME_BYTES: Final = 2048
@@ -287,7 +291,8 @@ class SendSession:
         self.congestion = CongestionWindow()
         self._probe_at: float | None = None
         self._probe_wait_s = PROBE_WAIT.first_s
-        self._resent_below = 0  # The acks of earlier records do not show how slow the peer is (Karn's algorithm).
+        # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
+        self._resent_below = 0
 
     @property
     def room_bytes(self) -> int:

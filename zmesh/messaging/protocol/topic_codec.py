@@ -2,6 +2,11 @@
 
 A unicast message is a *header*. A large payload is its *body*, a record of its own directly before the header, so that
 nobody has to copy it into the header or out of it.
+
+Each header belongs to a feature of ``zmesh.messaging.groups``, where its terms are explained. *Rounds* are the batches
+of ``newest=True`` subscriptions (``conflating_publisher.py``). *Observers* watch a group without slowing it down
+(``observers.py``). *Invitations* and *catching up* connect subscribers in a large mesh (``interests``). A *throttle*
+slows a publisher down for a slow subscriber (``backpressure``).
 """
 
 from __future__ import annotations
@@ -47,7 +52,7 @@ class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
     Without a ``head``, the body is a retained page, or a whole published frame.
     """
 
-    # The topic and the encoded frame, with an empty payload.
+    # This is the topic, followed by the encoded frame with an empty payload.
     head: bytes
 
 
@@ -69,7 +74,8 @@ class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
     """The newest messages that have accumulated for a subscription with ``newest=True``, sent as one *round*.
 
     If there is a body, it is the payload of the only message. In the answer to a ``RoundRequest`` with subjects,
-    ``covered`` is how many of those have no newer message than the ones sent.
+    ``covered`` says how many of those subjects the publisher has checked, from the start of the list. For these, it has
+    no newer messages than the ones in this round.
     """
 
     topic: _Topic
@@ -81,7 +87,7 @@ class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class RoundRequest(Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Allows one more round. With ``subjects`` it is a question instead: are there newer messages of these?"""
+    """Asks the publisher for the next round or, if ``subjects`` is given, for newer messages of only those subjects."""
 
     topic: _Topic
     priority: _Priority
@@ -89,7 +95,10 @@ class RoundRequest(Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class RetainedRequest(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Asks for the newest messages among the ``last`` that are retained of each group of a subscription."""
+    """Asks for the retained messages of a ``newest=True`` subscription.
+
+    The publisher takes the ``last`` most recent ones of each group, and sends the newest of each subject among them.
+    """
 
     topic: _Topic
     last: _Number
@@ -129,9 +138,10 @@ class PublisherInvitation(Struct, array_like=True, frozen=True, gc=False, tag=6)
 
 
 class CatchUpRequest(Struct, array_like=True, frozen=True, tag=7):
-    """Subscribes to topics, each from a time of the publisher's clock on, in microseconds.
+    """Subscribes to topics retroactively. Each entry is (topic, start time in microseconds on the publisher's clock).
 
-    ``is_last`` answers an invitation: the sender has stated all its late subscriptions.
+    ``is_last`` says that the sender has now listed all such subscriptions. It also serves as the answer to an
+    invitation.
     """
 
     ticket: _Number
@@ -224,7 +234,7 @@ class AgentLocation(Struct, array_like=True, frozen=True, gc=False):
 
 
 class WaitQuery(Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Asks whether all handlers of an agent wait at the limit of a cycle."""
+    """Asks whether all handlers of an agent are blocked in sending (see ``mailboxes/deadlocks.py``)."""
 
     agent_id: _AgentId
 

@@ -1,8 +1,11 @@
 """Delivery from one publisher to the subscribers of one topic (docs/spec/05-broadcast.md).
 
-PUB/SUB drops messages silently. So messages are numbered for each topic and incarnation of a publisher, and subscribers
-report their position. The publisher holds frames until the slowest subscriber has them, and gaps are repaired over the
-links.
+PUB/SUB drops messages silently. So messages are numbered for each topic and incarnation of a publisher, and each
+subscriber reports its *position*: the number of the next message that it needs. The publisher *holds* frames until the
+slowest subscriber has them. A subscriber that sees a gap asks for a *repair*, a retransmission over its link. If a
+subscriber is behind and silent, the publisher sends it a *reminder* (TAIL) with the topic's latest position.
+
+Apart from the held frames, the publishing node keeps a *history* of its recent frames, which can also serve repairs.
 
 ``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``RetainedStore`` stores the last messages for agents that
 join late, and ``ReplayMachine`` fetches them.
@@ -26,17 +29,18 @@ from zmesh.base.model import Encoding
 #
 # A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for
 # ``LAG_LIMIT_S`` seconds, the publisher stops waiting for it, because one stopped process must not stop the mesh.
-# Messages that have left the history are then lost to that subscriber. It still gets the topic's position, to
-# count them, and catch up. Nobody waits for a subscriber that is known to be dead. It may only be cut off for a moment,
-# so its frames are held as long as they take no more than half of the room.
+# Such a subscriber is *lagging*, and loses the messages that have left the history. It is still told the topic's
+# position, so that it can count the lost messages and catch up. The publisher never waits for a subscriber that is
+# presumed dead. But that node may only be disconnected for a moment, so its frames are held as long as they take no
+# more than half of the window.
 
 LAG_LIMIT_S: Final = 5.0
 # An invited node has this much longer, because it must find and dial the publisher first.
 CONNECT_LIMIT_S: Final = 10.0
 # A subscriber that is behind and silent for this long is sent the topic's position, in a TAIL signal.
 TAIL_WAIT: Final = Backoff(0.2, 2.0)
-# That signal makes a subscriber ask for everything it lacks, so frames that are only slow to arrive would cross their
-# path twice. The first one therefore also waits as long as the held frames take at this rate, up to this limit.
+# A TAIL signal makes a subscriber request everything that it lacks, so frames that are merely slow would be sent twice.
+# The signal therefore also waits for the time that the held frames need at this rate, up to ``MAX_TRANSIT_S``.
 SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # A lost frame must be repaired well within ``LAG_LIMIT_S``.
 # The limit is half of the publish socket's high-water mark, so that the socket never drops a held frame.
@@ -181,7 +185,11 @@ class TopicPublisher:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every subscriber has every message, and its pattern will find it again when more is published."""
+        """Whether the topic can be forgotten without harm to its subscribers.
+
+        Each subscriber must have every message. It must also have subscribed by a wildcard pattern, through which the
+        publisher finds it again when the topic is recreated.
+        """
         subscribers = self.subscribers.values()
         end = self.next_record
         return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
@@ -345,9 +353,11 @@ class TopicPublisher:
     ) -> tuple[PublisherEffect, ...]:
         """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``.
 
-        There are two exceptions. A node that has lost messages and still lags gets frames from the history only if a
-        few of them spare it another loss, since it would drop the rest. And a node that left and joined again so
-        quickly that it took an old confirmation for the new one gets only the last ``LAG_LIMIT_S``.
+        There are two exceptions. A node that has already lost messages, and still lags, would drop most of a large
+        repair. It gets frames from the history only if a few of them close its gap completely.
+
+        A node may also have left and rejoined so quickly that it mistook an old confirmation for the new one, and so
+        asks for too early a position. It gets only the last ``LAG_LIMIT_S`` seconds of the history.
         """
         is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
         subscriber = self._subscriber(now, node_id, position)
@@ -362,6 +372,7 @@ class TopicPublisher:
             recent = history
         else:
             recent = history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+        # Both lists end with the newest frame, so the longer one reaches further back.
         available = self._held if len(recent) <= len(self._held) else recent
         frames = tuple(held.data for held in available if held.first >= position)
         oldest = available[0].first if available else self.next_record
@@ -428,6 +439,7 @@ class TopicPublisher:
         """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
         acked = self.acked
         held = self._held
+        # The live subscribers have everything below ``acked``. ``kept`` also takes the dead subscribers into account.
         kept = acked
         if self._away:
             kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
@@ -447,9 +459,10 @@ GAP_WAIT_S: Final = 0.05
 # Requests for the same repair back off, because each one makes a busy publisher send everything again.
 REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
-# After a TAIL, the frames of that publisher share no acknowledgements for this long.
+# After a TAIL signal, a subscriber acknowledges that publisher's frames promptly for this long, instead of letting many
+# frames share one acknowledgement.
 PROMPT_POSITIONS_S: Final = 1.0
-# The position is reported without that delay once a sixteenth of the window is unreported.
+# The position is reported without ``POSITION_DELAY_S`` once a sixteenth of the window is unreported.
 POSITION_WINDOW_DIVISOR: Final = 16
 # New frames are dropped while handlers hold this many windows. A publisher that still waits for this node never fills
 # more than one and a half.
@@ -527,7 +540,7 @@ class TopicSubscriber(Generic[T]):
 
     def __init__(self, window_bytes: int) -> None:
         self._window = window_bytes
-        # The number of the next message, or None until the publisher has answered the subscription.
+        # This is the number of the next message, or None until the publisher has answered the subscription.
         self.expected: int | None = None
         self.handlers = 1  # This many agents get each message.
         self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
@@ -591,6 +604,7 @@ class TopicSubscriber(Generic[T]):
         buffered = self._buffered
         if expected is None or first < expected or (first in buffered and buffered[first].frame is None):
             return self.receive(now, first, count, size, frame)
+        # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
         is_next = after < expected or (after in buffered and buffered[after].frame is None)
         exceeds_reserve = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
         if not is_next or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
@@ -602,6 +616,7 @@ class TopicSubscriber(Generic[T]):
         self.known_end = max(self.known_end, first + count)
         if first in buffered:
             self._buffered_bytes -= buffered[first].size
+        # Leave a placeholder, so that the position later passes these messages without delivering them again.
         buffered[first] = _BufferedFrame(count, size=0, frame=None)
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._deliver_buffered(now, effects)
@@ -673,7 +688,10 @@ class TopicSubscriber(Generic[T]):
         return []
 
     def take_position(self) -> int:
-        """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
+        """Return the position if a report is pending, even before it is due. The caller must then send it.
+
+        Returns 0 if there is nothing to report, if messages are missing, or if backpressure withholds the report.
+        """
         if self._repair_at is not None or self._position_at is None or self.expected is None:
             return 0
         if self.held_bytes and self.is_full:
@@ -771,7 +789,7 @@ class RetainedMessage(Struct, frozen=True):
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
-    # The value of the message's ``CLASSES_HEADER``.
+    # This is the value of the message's ``CLASSES_HEADER``, which names the classes of a typed event.
     classes: str = ""
 
     @property
@@ -873,9 +891,9 @@ class RetainedStore:
 # each page repeatedly until it arrives. Meanwhile the driver holds live messages back. Retained messages from
 # ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
 #
-# Messages that are published after the agent has joined and before the publisher answers may replace retained ones.
-# They arrive live, and are also the ones that the publisher retains then. ``retained_until`` is the number up to which
-# that holds.
+# A message that is published after the agent has joined, but before the publisher answers, may replace a retained one.
+# It arrives live, but is now the retained value too. So live messages below ``retained_until`` may be marked as
+# retained.
 
 # A request without an answer is repeated with this backoff.
 ASK_AGAIN: Final = Backoff(0.5, 2.0)

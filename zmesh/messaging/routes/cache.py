@@ -1,8 +1,10 @@
 """The route cache, which is the fast path for sending a message to an agent or a capability.
 
-A sender keeps the route of its last message to each agent. The next message with the same ``SendOptions`` and trace
-reuses the route, and joins the same record group. Any other message gets a new route to the same outbox. Neither case
-looks up the agent.
+A *route* holds the outbox that leads to an agent, and the header fields of the messages. A sender keeps the route of
+its last message to each agent. The next message with the same ``SendOptions`` and trace reuses the route, and joins the
+same record group. Any other message gets a new route to the same outbox. Neither case looks up the agent.
+
+Messages to a capability are sent in *streaks*: several in a row go to the same agent (see ``CapabilityRoute``).
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ from zmesh.messaging.validation import SendOptions, check_destination
 from zmesh.security.crypto.session_keys import SessionKey
 
 MAX_CAPABILITY_ROUTES: Final = 1024  # One agent caches routes for this many pairs of capability and key.
-MAX_STREAK: Final = 64  # A streak is a run of consecutive messages to the same agent.
+# A streak has at most this many messages.
+MAX_STREAK: Final = 64
 # A streak has at most one message plus 1/EVENNESS of the messages that each agent has received since the last pause.
+# For example, after 40 messages per agent, the next streak may have 11. This keeps the distribution even.
 EVENNESS: Final = 4
 # A gap of this length between sends counts as a pause. Waits for credit are normally shorter.
 PAUSE_S: Final = 0.1
@@ -53,7 +57,8 @@ class MessageRoutes:
     ) -> Receipt | None:
         """Append a message to its outbox. Returns None if it has no route yet, is large, or has to wait.
 
-        Either all messages of these routes have a ``label``, or none has. Raises ``UsageError``, ``UnknownAgent``.
+        A ``label`` is a message id and timestamp that the user chose. One ``MessageRoutes`` object must be used either
+        always with labels, or never. Raises ``UsageError``, ``UnknownAgent``.
         """
         if type(to) is not int:
             check_destination(to)
@@ -190,6 +195,7 @@ class CapabilityRoute:
         return Receipt(outbox, number)
 
     def _choose(self, options: SendOptions, trace: TraceHeaders | None) -> Route:
+        """End the current streak, and choose the agent and the length of the next one. Returns its route."""
         self._end_streak()
         destination, outbox = self._router.choose_open(self._capability, self._from_agent)
         route = self._routes.get(destination)

@@ -1,4 +1,9 @@
-"""Sends a handler's messages to its own agent or capability, where ordinary backpressure would deadlock."""
+"""Sends a handler's messages to its own agent or capability, where ordinary backpressure would deadlock.
+
+A handler that waits for room in its own agent's mailbox may wait forever, because room appears only when handlers
+return. The same holds for two *siblings*, agents with the same capability, that send work to each other. Such messages
+may therefore enter a full mailbox. ``mailboxes/cycles.py`` limits how many can pile up.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +68,7 @@ class CyclicSender:
             return await self._plane.requests.unless_dead(route.outbox, self._send_to_peer(sender, to, route, payload))
 
     async def _send_to_peer(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
+        """Send to a sibling on another node. Raises ``MailboxFull`` if the wait for credit is a deadlock."""
         outbox = route.outbox
         clock = self._plane.runtime.clock
         began_at = clock()
@@ -73,6 +79,8 @@ class CyclicSender:
         def is_deadlocked() -> bool:
             return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)
 
+        # Respect the sibling's full mailbox only while the sender's own mailbox makes nobody wait. Otherwise, the two
+        # agents might be waiting for each other.
         if not may_be_awaited():
             entering = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
             await wait_unless(entering, may_be_awaited)

@@ -1,4 +1,9 @@
-"""Routing by capability: chooses the agent that gets a message or a request (docs/design/05-routing.md)."""
+"""Routing by capability: chooses the agent that gets a message or a request (docs/design/05-routing.md).
+
+The *candidates* for a capability are the active agents that have it. Two filters narrow them down. A candidate is
+*admitted* unless its circuit breaker is open because it keeps failing. It is *punctual* unless its node is *late* with
+its acknowledgements (see ``slow_peers.py``). The caller's strategy, a ``Choice``, then picks one of the rest.
+"""
 
 from __future__ import annotations
 
@@ -91,6 +96,8 @@ class _Pool:
 
     def __init__(self, rng: Random) -> None:
         self.candidates: Sequence[Destination] | None = None
+        # These are the latest results of the two filters. An unchanged result reuses its list object, because the
+        # ``Chooser`` rebuilds its caches for each new list.
         self.admitted: Sequence[Destination] = ()
         self.punctual: Sequence[Destination] = ()
         self.chooser: Chooser[Destination] = Chooser(rng)
@@ -153,7 +160,8 @@ class Router:
                 raise UnknownAgent(
                     f"the request has already been tried on every active agent with the capability {capability.name!r}"
                 )
-        # Keyed strategies ignore late nodes on the first attempt, so that a short delay does not move a key.
+        # Strategies that choose by key still use a late node on the first attempt, so that a short delay does not move
+        # the key to another agent.
         if self.slow_peers.nodes and (excluding or choice not in KEYED):
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
@@ -176,7 +184,10 @@ class Router:
         return self._admitted(pool, found) if self._broken else found
 
     def _look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
-        """A destination's pool and candidates, if the pool of the whole mesh is outdated or does not apply."""
+        """Return the pool and the candidates of a capability, on the node or machine ``node`` if that is given.
+
+        This is the slow path, for when the cached candidates of the whole mesh are outdated or do not apply.
+        """
         if node is not None:
             return self._named_pool(capability, node)
         found = self._destinations_of(self._allowed(capability, self._registry.capable(checked_capability(capability))))

@@ -17,11 +17,14 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
 from zmesh.messaging.runtime import NodeRuntime
 
-# One check adds at most this to a peer's delay. If this node was stalled, the acknowledgements may only be unread.
+# One check adds at most this much to a peer's measured delay. A longer time between checks means that this node was
+# stalled, so the acknowledgements may have arrived without being read.
 LONGEST_STEP_S: Final = 2 * TICK_S
-# A node is never late before ``least_wait_s`` divided by this. That gives a second to machines known to stall.
+# A peer counts as late only after ``least_wait_s`` divided by this. On machines that are known to stall, that setting
+# is high enough to give each peer a second.
 MIN_WAIT_DIVISOR: Final = 30
-# Each watcher adds this much to the interval between notifications, so that thousands cannot keep the loop busy.
+# A *watcher* is the callback of a request that could fail over to another node. Each watcher adds this much to the
+# interval between notifications, so that thousands of them cannot keep the event loop busy.
 WATCHER_S: Final = 1e-4
 # An acknowledged request waits this many times as long, because repeating it would waste the work done so far.
 ACKNOWLEDGED_FACTOR: Final = 3
@@ -36,7 +39,7 @@ class SlowPeerDetector:
         self._links = links
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
         self._timers: dict[Outbox, AckTimer] = {}
-        # The time of the last check, or inf while nothing is outstanding.
+        # This is the time of the last check, or infinity while nothing is outstanding.
         self._checked_at = inf
         self._watched_at = runtime.clock()
 
@@ -79,6 +82,9 @@ def _owes_answers(link: Link) -> bool:
 
 
 def _probe(link: Link) -> None:
-    """Give a node that owes answers something to acknowledge: it may have stopped after it got the requests."""
+    """Send a no-op record to a peer that this node is waiting for, to see whether the peer still acknowledges.
+
+    The peer may have stopped after it acknowledged the requests, and would then never count as late.
+    """
     if link.closed is None and _owes_answers(link):
         link.request_outcome(NO_RECORD)

@@ -1,4 +1,9 @@
-"""Failover and hedging: an idempotent request goes to another agent if the first is lost or slow."""
+"""Failover and hedging: an idempotent request goes to another agent if the first is lost or slow.
+
+Sending the request to one agent is an *attempt*. *Failover* starts a new attempt after the previous agent was lost.
+*Hedging* starts one while an earlier attempt is still open, because its answer takes too long, or because its node is
+*late* with its acknowledgements. The first answer wins. ``RequestPlan`` decides, and this module does the sending.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,9 @@ from zmesh.messaging.pending_requests import is_callers_error
 from zmesh.messaging.protocol.balancing import AskAgent, AttemptOutcome, FinishRequest, PlanEffect, RequestPlan
 from zmesh.messaging.routes.router import Destination, Router
 
-# Sends the request to one agent, with a timeout in seconds.
+# This function sends the request to one agent, with a timeout in seconds.
 AskOne = Callable[[Destination, float], Coroutine[Any, Any, AgentMessage]]
-# Gets the agents to exclude, and returns another one.
+# This function takes the agents to exclude, and returns another agent.
 Choose = Callable[[Sequence[Destination]], Destination]
 
 
@@ -46,6 +51,7 @@ class HedgedRequest:
         self._open: dict[int, tuple[Outbox, int]] = {}
         self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
         self._hedges: dict[int, None] = {}
+        # This maps each finished attempt to its answer or its error.
         self._ends: dict[int, AgentMessage | BaseException] = {}
         self._timer: asyncio.TimerHandle | None = None
         # The outcome of this attempt is that of the whole request.
@@ -134,6 +140,7 @@ class HedgedRequest:
                 self._decide(effect.attempt)
 
     def _begin(self, attempt: int) -> None:
+        """Start an attempt at an untried agent. A hedge also avoids the late nodes of earlier attempts."""
         router = self._router
         late = [tried.node_id for tried in self._tried if tried.node_id in router.slow_peers.nodes]
         excluded = self._tried
@@ -168,6 +175,7 @@ class HedgedRequest:
         self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
 
     def _decide(self, attempt: int) -> None:
+        """Make an attempt's outcome the result of the request, and wake the caller."""
         self._decisive = attempt
         waiting = self._waiting
         is_in_first_attempt = 0 in self._open

@@ -2,6 +2,9 @@
 
 Requests to agents with a limited ``concurrency`` wait here, at the caller, until one of those agents has room. So no
 request is stuck behind a long call while another worker is idle (docs/design/17-functions.md).
+
+A *slot* is the room for one running call. The caller sends the workers a ``SlotRequest``. A worker with a free slot
+reserves it, and answers with a ``SlotGrant``. Only then does the caller send the actual request.
 """
 
 from __future__ import annotations
@@ -24,13 +27,15 @@ from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.registry.registry import Registry
 
-# For this long, a request asks only one agent, so that an idle pool reserves no slots in vain.
+# For this long, only one slot is requested for each waiting request, so that idle workers do not all reserve one for
+# it. After that, all workers are asked.
 ASK_ALL_S: Final = 0.01
 # Slots are requested again at this interval, because an agent forgets a caller that was frozen or disconnected.
 ASK_AGAIN_S: Final = 1.0
 # A timer of uvloop may fire this much too early.
 TIMER_STEP_S: Final = 0.001
-# With the other choices, or the name of a node, the caller has said which agent it wants, so the request waits there.
+# Only requests with these strategies wait at the caller. With another strategy, or with the name of a node, the caller
+# has said which agent it wants, so the request is sent at once and waits at that agent.
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
 # ``map`` queues many requests on purpose. It sets this, so that their timeouts restart whenever the queue moves.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)
@@ -93,7 +98,7 @@ class _WaitQueue:
 
 
 class _Ask:
-    """What a wait queue has requested from one agent."""
+    """The state of one wait queue's ``SlotRequest`` to one worker agent."""
 
     __slots__ = ("destination", "priority", "queue", "sent_at", "slots", "unused")
 
@@ -250,6 +255,7 @@ class SlotRequester:
         try:
             candidates = self._router.candidates(queue.capability)
         except NetworkError as error:
+            # Keep waiting if a healthy agent exists on a node that is only inactive, because that node may return.
             silent = self._registry.agents(queue.capability, NodeStatus.INACTIVE)
             if not (isinstance(error, UnknownAgent) and any(agent.healthy for agent in silent)):
                 _fail(queue.waiters, error)
@@ -269,6 +275,7 @@ class SlotRequester:
         """The most slots to ask of each agent, so that ``requests`` are spread over those that seem least busy."""
         if requests >= sum(each.limit for each in candidates):
             return {each: each.limit for each in candidates}
+        # Divide the requests evenly, and give the remainder to the least busy agents. The rotation breaks ties.
         first = next(self._rotation) % len(candidates)
         order = sorted(candidates[first:] + candidates[:first], key=lambda each: each.outstanding / each.limit)
         share, remainder = divmod(int(requests), len(order))
@@ -286,6 +293,8 @@ class SlotRequester:
             if not slots:
                 return
             ask = queue.asks[destination] = self._asks[key] = _Ask(queue, destination)
+        # The agent must be told if more slots are wanted, none any more, or at another priority. A smaller number is
+        # not worth a message, because surplus grants are given back.
         has_changed = slots > ask.slots or (ask.slots and (not slots or priority != ask.priority))
         if not slots:
             del queue.asks[destination]

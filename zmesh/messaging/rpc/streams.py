@@ -1,7 +1,9 @@
 """``Stream``: the caller's side of an answer that arrives in items.
 
 The stream grants the handler credit as its reader takes items (``protocol/streams.py``). It counts the items that have
-arrived, so after a lost or late node it can send its request again, with an offset, to the same agent or another.
+arrived, so it can send its request again with an offset, to the same agent or another. Each such request is an
+*attempt*. A new attempt may begin if the handler's node is lost, or is *late* with its acknowledgements. A late node
+may still recover, so its attempt stays open beside the new one, and the first to deliver an item wins.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
 
 # The handler may be this many bytes ahead of the reader. A link begins with as much credit.
 WINDOW_BYTES: Final = 1024 * 1024
-# The delay between two attempts to resume a stream whose node was lost.
+# A stream whose node was lost waits this long between two attempts to resume.
 RETRY_S: Final = 0.05
 
 
@@ -77,7 +79,7 @@ class Stream:
         self._followed = FollowedRequest(requests.until(timeout_s), terms.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
         self._tried: list[Destination] = []
-        # The capability, if another of its agents may be asked when a node is late.
+        # This is the stream's capability if another agent may be asked when a node is late, and otherwise None.
         self._failover_capability = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
         # If set, this agent is asked next, because the node of the current agent is late.
         self._next_agent: int | None = None
@@ -201,6 +203,7 @@ class Stream:
             await self._ask_instead(agent_id, opened)
 
     async def _ask_instead(self, agent_id: int, opened: OpenRequest) -> None:
+        """Start an attempt at ``agent_id``. The first late attempt stays open as ``_earlier``."""
         late = self._followed
         followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
         try:
@@ -220,6 +223,7 @@ class Stream:
         self._followed = followed
 
     def _go_back(self, earlier: _Attempt) -> None:
+        """Cancel the current attempt, and continue with the earlier one."""
         if self._opened is not None:
             self._requests.give_up(self._opened)
         self._agent_id, self._opened, self._followed = earlier

@@ -1,4 +1,8 @@
-"""The activity, the problems and the losses of all nodes: each node reports its own to the others on request."""
+"""The activity, the problems and the losses of all nodes: each node reports its own to the others on request.
+
+A node's *activity* consists of its statistics, and the message counts and errors of its agents. A *problem* is a
+lasting incident, as ``zmesh doctor`` shows it. A *loss* describes messages that were not delivered or not handled.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,8 @@ from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Unreached
 
 MICROSECONDS: Final = 1_000_000
-REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
+# A report must fit into one record.
+REPORT_BYTES: Final = INLINE_BYTES - 64
 WITHHELD: Final = (
     "the policy does not give this node the 'administer' permission: run 'zmesh doctor' on that machine for details"
 )
@@ -122,8 +127,8 @@ class MeshActivity:
             reply_to.append_control(self._with_problems(report, reply_to.origin.node_id))
 
     def _with_problems(self, report: ActivityReport, asker: str) -> ActivityReport:
-        """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
-        # Not ``may``, which counts a refusal: a dashboard asks each second.
+        """Add as many problems and errors to a report as fit. Only an administrator gets their texts."""
+        # Unlike ``may``, ``may_some`` does not count a refusal. That matters because a dashboard asks every second.
         may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
         problems = [
             (each.kind, each.at_ms, _detail(each.source), _detail(each.reason))
@@ -133,6 +138,7 @@ class MeshActivity:
         ]
         reported = _fitting(problems, _room_in(report))
         if may_read and 0 < len(reported) < len(problems):
+            # Append the number of omitted problems to the last problem's reason, which is the tuple's fourth field.
             more = f"... and {len(problems) - len(reported):,} more: run 'zmesh doctor' on that machine"
             reported[-1] = (*reported[-1][:3], f"{reported[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
         report = replace(report, problems=reported)
@@ -167,13 +173,15 @@ class MeshActivity:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         except NetworkError:
             return Unreached(name, "off", "offline or unreachable")
-        if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):  # a refusal is empty
+        # A node that refuses the request answers with an empty list, so check whether that is the reason.
+        if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):
             return Unreached(
                 name,
                 "refused",
                 "the policy does not give this node the 'administer' permission: run the command on that machine",
             )
-        known = frozenset(LossCause)  # a later version may have more causes
+        # Skip unknown causes, which a node with a later version may report.
+        known = frozenset(LossCause)
         losses = [each for each in reversed(report.losses) if each.cause in known]
         return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]
 
@@ -213,7 +221,7 @@ def _detail(text: str) -> str:
 
 
 def _room_in(report: ActivityReport) -> int:
-    """The bytes that are left, less those for saying that problems were left out."""
+    """Return the free bytes of a report, minus a reserve for the note that problems were left out."""
     return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - 100
 
 
@@ -229,7 +237,10 @@ def _fitting(items: Iterable[T], room: int) -> list[T]:
 
 
 def _every_kind_first(problems: list[Incident]) -> list[Incident]:
-    """The first problem of each kind, then the second of each: a flood of one kind hides no other."""
+    """Order the problems so that the first of each kind comes first, then the second of each kind, and so on.
+
+    If the list is then cut short, a flood of one kind does not hide the other kinds.
+    """
     seen: Counter[str] = Counter()
 
     def rank(problem: Incident) -> int:

@@ -32,8 +32,9 @@ MAX_FOUND: Final = 1000
 MAX_BYTES: Final = 1024 * 1024
 # A report must fit into one record.
 REPORT_BYTES: Final = INLINE_BYTES - 64
-# The overhead of each entry in a report.
+# Each entry takes this many extra bytes in a report.
 HEADER_BYTES: Final = 5
+# These texts explain why a machine's result is incomplete. "It" is that machine.
 MORE: Final = "its log has older matching entries too: use --until to see them"
 AWAY: Final = "it is disconnected, so its log was not searched"
 EARLIER: Final = "it runs an older version of zmesh that does not support remote audit searches"
@@ -82,6 +83,7 @@ class AuditSearch:
             timeout_s,
             lambda name: AuditFindings(name, (), NOT_ASKED, Unreached(name, "not_asked", NOT_ASKED)),
         )
+        # Report a node that could not be searched only if the mesh still expects an answer from it.
         found = [
             findings
             for findings in found
@@ -92,6 +94,7 @@ class AuditSearch:
         for index, findings in enumerate(found):
             found[index] = replace(findings, entries=tuple(entry for entry in findings.entries if entry not in seen))
             seen.update(findings.entries)
+        # Also report the machines that belong to the mesh, but have no node that could be asked.
         off = {
             machine.name
             for machine in await self._propagation.expected()
@@ -166,9 +169,10 @@ def _newest_matches(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], 
 
 
 def _encoded(entry: AuditEntry) -> bytes:
-    """Encode an entry without the proof, which only ``zmesh audit verify`` needs. Shorten it if it is too long.
+    """Encode an entry as JSON, without its proof, which only ``zmesh audit verify`` needs.
 
-    A text of control characters is six times as long in JSON.
+    An entry that does not fit into a report is shortened. That can happen because JSON needs six bytes for each control
+    character.
     """
     data = encode_json(replace(entry, proof=b""))
     if len(data) <= REPORT_BYTES - HEADER_BYTES:
@@ -177,6 +181,7 @@ def _encoded(entry: AuditEntry) -> bytes:
 
 
 def _findings_of(node_id: str, entries: Sequence[bytes], error_text: str, cause: Cause = "refused") -> AuditFindings:
+    """Build a node's result, oldest entry first. Any error other than ``MORE`` marks the node as unreached."""
     unreached = Unreached(node_id, cause, error_text) if error_text not in ("", MORE) else None
     return AuditFindings(node_id, tuple(_decoded(entries))[::-1], error_text, unreached)
 

@@ -1,4 +1,11 @@
-"""How a publisher finds its subscribers in a small mesh, and among nodes that are older than version 0.7."""
+"""How a publisher finds its subscribers in a small mesh, and among nodes that are older than version 0.7.
+
+A subscriber must connect to a publisher before it can receive anything. In a *small* mesh, of up to 32 members, the
+publisher *announces* itself with a flag in its membership record, and waits for all other nodes to connect. In a
+larger, *wide* mesh, it instead sends *invitations* to the nodes that subscribe to its groups (``invitations.py``).
+
+``NodeRecord.is_revision_7`` is true for a node that runs version 0.7 or later, and so understands invitations.
+"""
 
 from __future__ import annotations
 
@@ -75,12 +82,15 @@ class PublisherAnnouncement:
 
     def declined(self, node_id: str) -> None:
         """Handle a node's message that it does not subscribe to broadcasts."""
-        # A node also sends this message when the mesh becomes wide. Before the announcement, it is no answer.
+        # A node also declines broadcasts when the mesh becomes wide. If this node has not announced itself yet, the
+        # message therefore does not count as an answer to the announcement.
         if self._is_announced:
             self._declined[node_id] = None
         self._update(node_id)
 
     def _update(self, node_id: str) -> None:
+        """Add a node to ``awaited`` if it still has to answer the announcement, and otherwise remove it."""
+        # Every live peer must answer, except that in a wide mesh, peers that accept invitations need not.
         must_answer = node_id in self._peers and not (self._is_wide and self._peers[node_id])
         if must_answer and node_id not in self._declined and not self._hears_broadcasts(node_id):
             self.awaited[node_id] = None

@@ -1,4 +1,10 @@
-"""Asks a publisher for the messages that it has published since a subscription of this node began."""
+"""Asks a publisher for the messages that it has published since a subscription of this node began.
+
+A publisher may learn of a subscription only after ``join_group`` has returned. To *catch up* on the messages in
+between, the subscribing node starts an *exchange* of requests and replies. It reads the publisher's clock, and then
+says when each subscription began. The publisher (``invitations.py``) replies with the message number at which each
+group starts for this node.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +25,8 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # An exchange that takes this long is started again, because the session may have been lost.
 EXCHANGE_TIMEOUT: Final = Backoff(2.0, 30.0)
-# A reading of the publisher's clock that takes longer than this is repeated once. The first one often includes the time
-# to connect, and the subscription would start that much too early.
+# If reading the publisher's clock takes longer than this, the clock is read once more. The first reading often includes
+# the time to connect, and that error would make the subscription start too early.
 SLOW_READING_S: Final = 0.002
 # A node remembers when it disconnected from this many publishers, which is one per member of the largest mesh.
 MAX_DISCONNECTED: Final = 16_384
@@ -55,7 +61,8 @@ class CatchUp:
     def start(self, peer: PeerSubscription, *, is_new: bool = False) -> None:
         """Catch up on all late subscriptions at a peer. Until then, the peer's confirmations are postponed.
 
-        ``is_new`` means that this node has just connected. Only then are its observers late too.
+        ``is_new`` means that this node has just connected to the peer. Only in that case must this node's observers,
+        such as ``zmesh listen``, catch up as well.
         """
         self._due[peer] = None
         if peer.catching_up is None:
@@ -90,6 +97,8 @@ class CatchUp:
                 self._subscriptions.caught_up(peer)
 
     async def _exchange(self, peer: PeerSubscription, *, has_observers: bool) -> None:
+        """Tell a publisher when each late subscription began, and wait for its replies."""
+        # Each entry is (topic, start of the subscription in microseconds on the publisher's clock).
         entries: list[tuple[bytes, int]] = []
         if has_observers or self._late(peer):
             ahead_s = await self._read_clock(peer)
@@ -98,11 +107,13 @@ class CatchUp:
             entries = [(topic, int((max(at, earliest) + ahead_s) * 1e6)) for topic, at in self._late(peer)]
             if has_observers:
                 self._observers.catch_up(peer.node_id, earliest, ahead_s)
+        # A request holds a limited number of entries. The last request ends the catch-up, so it is sent even if empty.
         parts = [entries[at : at + MAX_CATCH_UP_ENTRIES] for at in range(0, len(entries), MAX_CATCH_UP_ENTRIES)]
         last = parts.pop() if parts else []
         await asyncio.gather(*(self._ask(peer, part) for part in parts), self._ask(peer, last, is_last=True))
 
     def _late(self, peer: PeerSubscription) -> list[tuple[bytes, float]]:
+        """Return (topic, time of joining) for each subscription that the peer has not confirmed."""
         feeds = peer.feeds
         return [(topic, at) for topic, at in self.joined_at.items() if topic in feeds and not feeds[topic].is_confirmed]
 
@@ -131,6 +142,8 @@ class CatchUp:
         if peer is None or peer.incarnation != reply.incarnation:
             return
         disconnected_at = self._disconnected_at.get((node_id, peer.incarnation), -inf)
+        # These subscriptions already existed when this node last disconnected from the publisher. They resume after the
+        # last message that they received.
         interrupted = [group_of(topic) or "" for topic, at in self.joined_at.items() if at <= disconnected_at]
         for start in reply.starts:
             is_resumed = any(matches(pattern, start.group) for pattern in interrupted)

@@ -1,4 +1,10 @@
-"""The subscriber's side: decides to which publishers this node connects."""
+"""The subscriber's side: decides to which publishers this node connects.
+
+Each node has a membership *record*, which all other members see. Its ``subscriptions`` list the groups that the node
+wants, and its ``publications`` list groups for which subscribers should connect on their own. A *wide* mesh (more than
+32 members) is too large for everyone to connect to everyone. There, a publisher sends an *invitation* to each node
+whose subscriptions match a group that it publishes to, and that node then connects.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +49,10 @@ class PublisherConnections:
     - Up to ``FEW_MEMBERS`` nodes: every peer, even before it publishes.
     - Up to 32 nodes: every peer that publishes, because broadcasts use the same connection.
     - In a wide mesh: the peers that have sent an invitation, or whose ``publications`` overlap the subscriptions.
-    - Nodes older than version 0.7 do neither. In a wide mesh, this node connects to those that publish while it has any
-      subscription, and otherwise declines.
+    - Nodes older than version 0.7 have neither invitations nor ``publications``.
+
+    In a wide mesh, this node connects to all older publishers for as long as it has any subscription. Without a
+    subscription, it tells them not to wait for it.
     """
 
     def __init__(
@@ -89,7 +97,7 @@ class PublisherConnections:
     # -- this node's subscriptions -------------------------------------------------------------------------------------
 
     def joining(self, group: str) -> None:
-        """List a group or pattern that an agent is joining, and connect to the publishers that expect this."""
+        """Add a group or pattern to this node's record, and connect to the peers whose ``publications`` overlap it."""
         self._listing.add(group)
         self._tidy_later()
         self._set_in_groups(True)
@@ -101,7 +109,11 @@ class PublisherConnections:
         self._update_all([node_id for node_id in found if node_id not in self._subscriptions.peers])
 
     def joined(self, topic: bytes) -> None:
-        """Note that joining has ended. Publishers that have not confirmed ``topic`` owe all messages from now on."""
+        """Record that ``join_group`` is returning, so the agent must get every message of ``topic`` from now on.
+
+        Each publisher that has not confirmed the subscription yet is asked to start it at this moment (see
+        ``CatchUp``).
+        """
         if self._subscriptions.is_joined(topic):
             self._catch_up.joined_at.setdefault(topic, self._runtime.clock())
             for node_id, peer in self._subscriptions.peers.items():
@@ -135,7 +147,9 @@ class PublisherConnections:
             self._tidy_later()
 
     def _withdraw_from_unused(self) -> None:
-        # An observer's messages pass through no feed, so any publisher may be in use while there is an observer.
+        """In a wide mesh, disconnect from the publishers that this node no longer needs, and tell them so."""
+        # ``_is_unused`` cannot see the messages of observers, such as ``zmesh listen``, which use another protocol.
+        # While this node has an observer, any publisher may therefore be in use.
         if not self.is_wide or self._observers.members.is_in_groups:
             return
         for peer in [peer for peer in self._subscriptions.peers.values() if self._is_unused(peer)]:
@@ -144,6 +158,11 @@ class PublisherConnections:
             self._unicast.send_control(peer.node_id, Withdrawal())
 
     def _is_unused(self, peer: PeerSubscription) -> bool:
+        """Return whether the connection to a publisher can be closed.
+
+        The connection stays if it has delivered messages for a current subscription, or if this node still lists a
+        group that was a reason to connect. It also stays if the peer is older than version 0.7, is dead or has left.
+        """
         record = self.peers[peer.node_id].record
         invitation = self._invitations.get(peer.node_id)
         reasons = record.publications if invitation is None else (invitation.group, *record.publications)

@@ -1,4 +1,11 @@
-"""The frames that a publisher keeps for subscribers that it does not know yet."""
+"""The frames that a publisher keeps for subscribers that it does not know yet.
+
+In a large mesh, a publisher learns of a subscription by gossip, some time after the subscription began. The publisher
+therefore keeps a *history* of its latest frames, from which a late subscriber catches up.
+
+The history consists of two *segments*. Frames are added to the newer one. A *rotation* drops the older segment, and
+starts an empty newer one. Each dropped frame is replaced by a small *mark*: (time, first message number, group).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +27,8 @@ SEGMENT_BYTES: Final = 2 * 1024 * 1024
 SEGMENT_S: Final = 30.0
 # Each frame counts as this many extra bytes, which limits a segment to 4,000 frames.
 FRAME_OVERHEAD_BYTES: Final = 512
-# While a new entry of ``publications`` spreads, a segment may grow to this size. Publishing then waits.
+# No frame may be dropped until a new entry in the ``publications`` of this node's record has reached all members.
+# Meanwhile, a segment may grow to this size. Beyond this size, publishing waits.
 MAX_SEGMENT_BYTES: Final = 16 * 1024 * 1024
 # The marks of this many dropped frames are kept, and also the last mark of this many groups.
 MAX_MARKS: Final = 20_000
@@ -60,9 +68,10 @@ class _Segment:
 class FrameHistory:
     """The latest frames of all groups of one publisher, whether or not they have subscribers.
 
-    A subscription that is on its way by gossip needs the frames of the last ``spread_s`` seconds. If the publisher is
-    too fast for that, it lists its groups in ``publications``, and drops nothing until that list has spread. From then
-    on, subscribers connect before their subscription begins, and need no history.
+    A subscription that is on its way by gossip needs the frames of the last ``spread_s`` seconds. A fast publisher
+    fills a segment in less time than that. It then lists its groups in the ``publications`` of its membership record,
+    and drops nothing until that list has reached all members. From then on, subscribers connect before their
+    subscription begins, and need no history.
 
     A dropped frame leaves a *mark*, with its time and number, so that a subscriber can count what it has missed.
     """
@@ -97,7 +106,10 @@ class FrameHistory:
             self._overflow(frame.at)
 
     def _overflow(self, now: float) -> None:
+        """Handle a full newer segment: rotate now, or let it grow while unknown subscribers may need the older one."""
         if self._keep_until is None and now < self._newer_since + self.spread_s:
+            # The segment has filled faster than a subscription spreads. List all groups of the history, and keep their
+            # frames until the latest of those entries has reached all members.
             groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
             self._keep_until = max(map(self.publications.add, groups)) + self.spread_s
         if self._keep_until is None or now >= self._keep_until:
@@ -169,10 +181,11 @@ class FrameHistory:
         return frames[bisect_left(frames, at, key=_time_of) :]
 
     def since(self, group: str, at: float) -> tuple[int | None, list[HeldFrame]]:
-        """Return the number of the first message since ``at``, or None, and the frames since then that are still here.
+        """Return ``(first, frames)`` for the messages that were published to a group since the time ``at``.
 
-        If more than ``MAX_MARKS`` frames were dropped since then, the number is too high, but is still that of a
-        dropped message.
+        ``first`` is the number of the first such message, even if it was dropped, or None if there was no message.
+        ``frames`` are those that the history still has. If more than ``MAX_MARKS`` frames were dropped since ``at``,
+        ``first`` is too high, but is still the number of a dropped message.
         """
         self._mark()
         frames = self.frames_since(group, at)

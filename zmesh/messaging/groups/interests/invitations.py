@@ -1,4 +1,10 @@
-"""The publisher's side: invites the nodes whose subscriptions match, and lets them catch up."""
+"""The publisher's side: invites the nodes whose subscriptions match, and lets them catch up.
+
+In a *wide* mesh (more than 32 members), nodes do not connect to every publisher. Each node lists its subscriptions in
+its membership record, and a publisher with a matching group sends it an *invitation* to connect. The node answers with
+a ``CatchUpRequest``, which says when its subscriptions began. The publisher then supplies the messages since that time
+from its history of recent frames (``history.py``).
+"""
 
 from __future__ import annotations
 
@@ -38,9 +44,11 @@ class Invitations:
     """Invites each node whose record matches a group that this node has published to.
 
     Publishing does not wait for the answer. Instead, a new topic counts an invited node as a subscriber, so flow
-    control and receipts wait for it as for any other. A topic that is in use leaves the node to the history, so that
-    an unreachable node cannot stall it. A node is *connected* once it has caught up. It then subscribes directly, so
-    its record no longer matters.
+    control and receipts wait for that node as for any other. A topic that is already in use does not count the node, so
+    that an unreachable node cannot stall the topic. The node gets that topic's messages from the history.
+
+    A node is *connected* once it has caught up. It then sends its subscriptions directly to this publisher, so the list
+    in its record no longer matters.
     """
 
     def __init__(self, parts: TopicParts, topics: PublishedTopics) -> None:
@@ -168,7 +176,11 @@ class Invitations:
         send(node_id, CatchUpReply(request.ticket, incarnation, int(self._runtime.clock() * 1e6), starts))
 
     def rewind_older(self, node_id: str, name: bytes, since: float | None) -> None:
-        """Make the subscription of a node that is too old to catch up start at ``since``, before it is confirmed."""
+        """Move the start of a subscription to the topic ``name`` back to the time ``since``, unless that is None.
+
+        This serves nodes older than version 0.7, which send no ``CatchUpRequest``. Call it before confirming the
+        subscription.
+        """
         if since is None or name[0] == CONFLATED:
             return
         for group in self._groups(group_of(name) or ""):
@@ -200,6 +212,7 @@ class Invitations:
         feed = self._parts.observers.update(node_id, request)
         if feed is None:
             return
+        # This maps each group to (first message number, frames) of what was published since the observer began.
         earlier = {}
         if request.since_us is not None:
             groups = [group for pattern in request.groups for group in self._parts.history.groups(pattern)]
@@ -208,6 +221,7 @@ class Invitations:
         for group, topic in retaining.items():
             if group is not None and topic.retained is not None and feed.matches(group):
                 _, frames = earlier.get(group, (None, []))
+                # Leave out the retained messages that the observer will get in those frames anyway.
                 end = frames[0].first if frames else inf
                 feed.offer_retained(group, [r for r in topic.retained.last_records(request.last) if r.number < end])
         for group, (first, frames) in earlier.items():

@@ -1,4 +1,9 @@
-"""A list of groups in this node's record, which stays short and changes rarely."""
+"""A list of groups in this node's membership record, which stays short and changes rarely.
+
+The record has two such lists, ``subscriptions`` and ``publications``, which decide which nodes connect to each other.
+Each *entry* is a group name or a wildcard pattern. An entry *covers* every name that it matches: ``reply.*`` covers
+``reply.1`` and ``reply.2``.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,8 @@ from zmesh.messaging.runtime import NodeRuntime
 ANNOUNCE_INTERVAL_S: Final = 0.2
 # After this many changes, a new name is merged with a similar entry: ``reply.1`` and ``reply.2`` become ``reply.*``.
 MERGE_SIMILAR_AFTER: Final = 3
-# After this many changes, a new name is merged even if only wildcards remain, which connects many nodes in vain.
+# After this many changes, a new name is merged even if the result has only wildcards, such as ``*.*``. Such an entry
+# causes many needless connections.
 MERGE_ANY_AFTER: Final = 12
 
 
@@ -43,7 +49,7 @@ class ListedGroups:
         return any(overlaps(entry, pattern) for entry in self._entries)
 
     def add(self, group: str) -> float:
-        """Make the list cover a name or a pattern. Returns since when it does."""
+        """Make the list cover a name or a pattern. Returns the time at which the covering entry was listed."""
         entry = self._cover(group)
         self._used[entry] = None
         return self._entries[entry]
@@ -70,6 +76,8 @@ class ListedGroups:
         for entry in self._entries:
             if covers(entry, group):
                 return entry
+        # Find the most precise pattern that results from merging the group with one existing entry. It is listed
+        # instead of the group if the list is full, or has changed too often.
         closest = max((_merged(group, entry) for entry in self._entries), key=_precision, default=group)
         must_merge = len(self._entries) >= MAX_LISTED_GROUPS or self._changes >= MERGE_ANY_AFTER
         literal_count, _ = _precision(closest)

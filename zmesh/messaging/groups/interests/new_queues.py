@@ -1,4 +1,8 @@
-"""Lets a member of a queue group wait until the publishers know that its node serves the group."""
+"""Lets a member of a queue group wait until the publishers know that its node serves the group.
+
+A publisher chooses the receiving member itself, from the membership records of the other nodes. A changed record takes
+some time to *spread*, that is, to reach all nodes. Until then, a new queue group would miss messages.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import QueueConfirmation, QueueQuery
 from zmesh.messaging.runtime import NodeRuntime
 
-# A publisher that does not list the member yet is asked again at this interval, so it needs to keep no state.
+# A publisher that does not know the new member yet ignores a query, and is asked again at this interval. This way, the
+# publisher need not remember open queries.
 QUERY_INTERVAL_S: Final = 0.05
 
 # A queue is identified by (group or pattern, queue name).
@@ -24,7 +29,8 @@ class _ServedQueue(Struct):
     """A queue group that has had a member on this node without interruption."""
 
     since: float
-    # An older version of this node's record may list an earlier member, whose leaving is still spreading.
+    # A publisher's confirmation must be based on at least this version of this node's record. An older version may list
+    # an earlier member, which has left since.
     min_version: int
     members: set[int] = set()
     confirmed_by: set[str] = set()
@@ -36,8 +42,9 @@ class NewQueues:
     A publisher learns of a queue group only from the records of its members. Members on other nodes do not shorten the
     wait, because a deploy may close them right afterwards. Further members on this node share the first one's wait.
 
-    In a small mesh, the node asks each publisher. In a wide mesh it does not know the publishers, and older nodes
-    cannot be asked, so it then waits for ``spread_s``, the time in which a record spreads.
+    In a small mesh, this node asks each publisher to confirm the member. In a *wide* mesh (more than 32 members), this
+    node does not know who the publishers are, and publishers older than version 0.7 cannot be asked. In these two
+    cases, it simply waits for ``spread_s``, the time in which a record spreads.
     """
 
     def __init__(
@@ -58,6 +65,8 @@ class NewQueues:
         """Wait for the publishers of a local agent's queue group. Returns those that have not confirmed in time."""
         clock = self._runtime.clock
         if key not in self._served:
+            # If the previous local member left only a moment ago, a publisher may still list that member. A
+            # confirmation then counts only if it is based on the current record.
             is_rejoined = key in self._left_at and clock() < self._left_at.pop(key) + self.spread_s
             version = self._queues.record_version(self._runtime.node_id) if is_rejoined else 0
             self._served[key] = _ServedQueue(clock(), version)
@@ -67,6 +76,7 @@ class NewQueues:
         if is_wide or any(not record.is_revision_7 for record in publishers()):
             await asyncio.sleep(queue.since + self.spread_s - clock())
             return []
+        # ``missing`` has the publishers that have not confirmed. The first pass of the loop only computes this list.
         missing: list[str] = []
         while clock() < queue.since + timeout_s:
             for node_id in missing:
@@ -88,6 +98,7 @@ class NewQueues:
         if not queue.members:
             del self._served[key]
             now = self._left_at[key] = self._runtime.clock()
+            # Forget the departures that have had time to reach all nodes.
             while next(iter(self._left_at.values())) < now - self.spread_s:
                 del self._left_at[next(iter(self._left_at))]
 

@@ -54,9 +54,14 @@ class DeferredQueue(Struct):
 class DeferredMessages:
     """Keeps the messages whose publishers must not wait, and gives them to the ``QueueSender`` in order.
 
-    A member's handler never waits for room in its own queue group, because all members might do so. Its message is
-    *deferred* instead: a background task sends it once a member has room. So is a message that finds no room while all
-    members are unreachable, because they may return within the resume window.
+    A *deferred* message stays on this node, and a background task sends it once a member of its queue group has room.
+    Messages are deferred in two cases.
+
+    First, a member's handler publishes to its own queue group, which is full. The handler must not wait: if all members
+    did so, none would make room.
+
+    Second, a message finds no room while all members are unreachable. It is kept because the members may return within
+    the resume window, the time for which a link keeps its session during an outage.
     """
 
     def __init__(
@@ -75,6 +80,7 @@ class DeferredMessages:
         return (message.queue, message.options.priority) in self._deferred
 
     def queues_of(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
+        """Return the queue groups that the mailbox's agent has joined, as (group or pattern, queue name) pairs."""
         record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
         return () if record is None else record.queues
 
@@ -121,7 +127,9 @@ class DeferredMessages:
     async def wait_behind(self, message: QueuedMessage) -> None:
         """Wait until the deferred messages are sent, unless the queue group is unreachable.
 
-        A member that was setting the pace gets ``MAX_OUTAGE_S`` to return, or its publisher would overrun the buffer.
+        There is one exception. If an unreachable member's mailbox was full, that member was slowing the publisher down,
+        and the unchecked publisher would overrun the buffer. The publisher then waits up to ``MAX_OUTAGE_S`` for a
+        member to return.
         """
         queue = message.queue
         deferred = self._deferred[queue, message.options.priority]
@@ -140,7 +148,10 @@ class DeferredMessages:
         return any(link is not None and agent_id in link.full_mailboxes for agent_id, link in links)
 
     def hold(self, message: QueuedMessage) -> None:
-        """Keep a message for an unreachable queue group. Beyond one window it is lost, so that no publisher waits."""
+        """Keep a message for an unreachable queue group.
+
+        If ``window_bytes`` are already kept, the message is recorded as lost instead, so that no publisher has to wait.
+        """
         held_bytes = self._backlog_bytes((message.queue, message.options.priority))
         if self.is_unreachable(message.queue) and held_bytes < self._runtime.window_bytes:
             message.tried = ()
@@ -169,7 +180,11 @@ class DeferredMessages:
         self._deferred[key].append(message)
 
     def _backlog_bytes(self, key: QueueAndPriority) -> int:
-        """The size of the deferred messages. Sent ones add their overhead, so that each handled one shows progress."""
+        """Return the size of the deferred messages, plus a fixed overhead for each.
+
+        The overhead is also counted for messages that were sent but not yet handled. The result therefore shrinks with
+        each handled message, which shows ``CycleLimiter`` that the queue group is making progress.
+        """
         deferred = self._deferred.get(key)
         if deferred is None:
             return 0

@@ -1,4 +1,10 @@
-"""``QueueSender``: sends each message to one member of a queue group, and tracks it until it is handled."""
+"""``QueueSender``: sends each message to one member of a queue group, and tracks it until it is handled.
+
+Each unhandled message occupies one of ``MAX_UNHANDLED`` *slots*, and normally has its own ``QueuedMessage``. The fast
+path avoids creating that object. It takes the settings from an earlier message of the same topic, the *model*, and
+tracks consecutive messages to one member together, as a *run* (``QueuedRun``). A run is *split* into single messages
+when they need individual treatment, such as redelivery.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +69,9 @@ class QueueSender:
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
         # These messages were unacknowledged when their node was declared dead. They still arrive if it returns.
         self._stranded: dict[Outbox, list[QueuedMessage]] = {}
-        # For one iteration of the event loop, a topic's plain message is the model for the runs that follow it. Its
-        # envelope lacks the payload, and its destination is set only if there is no other member to choose.
+        # This maps a topic's name to its model, which is a message of normal priority without a key or trace headers. A
+        # model is valid for one iteration of the event loop. Its envelope lacks the payload, and its destination is set
+        # only if there is no other member to choose.
         self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
@@ -98,6 +105,7 @@ class QueueSender:
         record = outbox.next_record
         runs = self._runs.get(outbox)
         run = runs[-1] if runs else None
+        # Start a new run, unless this record directly follows the last run, with the same model and member.
         if not run or run.model is not model or run.member is not member or run.first + len(run.envelopes) != record:
             if self._registry.table.is_gone(member.node_id):
                 return None
@@ -192,7 +200,8 @@ class QueueSender:
             while True:
                 member = self._router.choose_member(message.queue, message.from_agent, excluded)
                 outbox = self._router.outbox_to(member)
-                # A mailbox that was full stays listed until this node has used its allowance.
+                # A mailbox that was full stays in ``full_mailboxes`` while its node lets this node send a limited
+                # amount, the allowance. It can take a message as long as some of that allowance is left.
                 full = outbox.full_mailboxes.get(member.agent_id)
                 if has_room(outbox, member.agent_id) or (outbox.budget > 0 and full is not None and full.has_allowance):
                     return member
@@ -240,12 +249,14 @@ class QueueSender:
 
     def _check_members(self, now: float) -> float:
         """Move messages away from stalled members. Returns when to check again."""
+        # Interrupt each send that waits for a full member, if another member has room now.
         for scope, message in list(self._blocked.items()):
             member = message.tried[-1]
             is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
             if is_full and self.member_with_room(message, message.tried) is not None:
                 del self._blocked[scope]
                 scope.reschedule(self._runtime.loop.time())
+        # Collect each member's unhandled messages. A member is stalled if its oldest one is the same as last time.
         held: dict[Destination, list[QueuedMessage]] = {}
         for outbox in self._sent | self._runs:
             for message in self._split_runs(outbox).values():
@@ -265,6 +276,8 @@ class QueueSender:
         node = self._registry.table.nodes.get(member.node_id)
         if node is None or not node.record.is_revision_7:
             return
+        # The messages may belong to several queue groups. Each needs another member with room, and ``outstanding``
+        # becomes the highest number of unhandled messages among those members.
         outstanding = 0
         for message in {each.queue: each for each in messages}.values():
             other = self.member_with_room(message, [member])
@@ -306,8 +319,8 @@ class QueueSender:
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
         """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet.
 
-        The receiver has forgotten the earlier questions, and would now report the messages that it has returned as
-        handled. So reclaimed messages are sent again instead.
+        This is called when the receiver has forgotten this node's status requests. If asked again, it would report the
+        messages that it has returned as handled. So messages that it was asked to return are redelivered instead.
         """
         sent = self._split_runs(outbox)
         for number in [number for number, message in sent.items() if message.is_reclaimed]:
@@ -326,6 +339,8 @@ class QueueSender:
         """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
         runs = self._runs.get(outbox)
         while runs and (run := runs[0]).first < numbers.stop:
+            # If the start of a run was handled, drop those messages in bulk. Otherwise split the run, so that the loop
+            # below treats each message.
             if outcome == HANDLED and run.first >= numbers.start and not run.messages:
                 count = min(len(run.envelopes), numbers.stop - run.first)
                 del run.envelopes[:count]

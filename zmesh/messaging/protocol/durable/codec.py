@@ -2,6 +2,10 @@
 
 Durable messages form a *sequence* if they have the same sending journal, destination agent and priority. The sending
 process numbers the messages of each sequence. A *producer id* identifies that process.
+
+A message has *ended* once it needs no further delivery. A *dead letter* is a message that has failed for good, and is
+kept for inspection. An *ephemeral* node runs on a machine whose disk may vanish. Such a node therefore has other nodes
+store its outgoing messages (``ForwardedBatch``), its dead letters (``LetterReport``) and its progress (``Bookmark``).
 """
 
 from __future__ import annotations
@@ -131,8 +135,9 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class ForwardedBatch(DurableBatch, frozen=True):
     """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
 
-    # The tickets of a request: usually those of spans to delete (see ``ServerRequest``). The list is empty if the batch
-    # has spans to store. A batch that arrives with None is an ordinary ``DurableBatch``.
+    # A batch without spans is a request about spans that were forwarded earlier, usually to delete them. This field
+    # then has the *tickets* that identify those spans (see ``ServerRequest``). The list is empty if the batch has spans
+    # to store. A batch that arrives with None is an ordinary ``DurableBatch``.
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
 
 
@@ -263,7 +268,7 @@ class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     node_id: WireNodeName
     stored: WireNumber = 0  # The node has stored the messages up to this number.
     ended: WireNumber = 0  # All messages up to this number have ended.
-    # These messages are dead letters. A journal has room for no more of them.
+    # These are the numbers of the messages that became dead letters. No journal holds more than this list allows.
     failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
 
 
@@ -284,7 +289,7 @@ class BookmarkMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class LetterAck(DurableBatchAck, frozen=True):
-    """An ack about the messages of an ephemeral receiver. Only nodes of revision 9 read these fields."""
+    """An ack about the messages of an ephemeral receiver. Only nodes of version 0.9 or later read these fields."""
 
     letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
     bookmarks: BookmarkMessage | None = None
@@ -293,7 +298,8 @@ class LetterAck(DurableBatchAck, frozen=True):
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)
 _ack_decoder = LateDecoder(DurableBatchAck)
 _letter_ack_decoder = LateDecoder(LetterAck)
-_PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])  # MessagePack's header of such an array
+# An encoded ``DurableBatchAck`` starts with this byte, which is MessagePack's header for an array of its length.
+_PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])
 
 
 def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:

@@ -204,7 +204,7 @@ class DurableReceiver:
         # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
         self._lasts: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
-        # A heap of (time, serial number, action, argument). ``settle`` calls ``action(now, argument)``.
+        # This heap has (time, serial number, action, argument) entries. ``settle`` calls ``action(now, argument)``.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``settle`` checks each of them.
         self._touched: dict[ReceivingAgent, None] = {}
@@ -252,7 +252,7 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def forget_idle(self) -> None:
-        """Keep only the last numbers of sequences that have no messages, and wait for nothing."""
+        """Free the state of the idle sequences, and keep only the last message number of each."""
         busy = {}
         for key, sequence in self.sequences.items():
             is_receiving = sequence.in_flight or sequence.undone_at == sequence.last
@@ -415,6 +415,7 @@ class DurableReceiver:
         first = pending.span.first
         last = pending.span.last
         expires_at = pending.span.expires_at
+        # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
         if first < last:
             rest = PendingSpan(pending.span._replace(first=first + 1), may_begin=True)
             pending.span = pending.span._replace(last=first)
@@ -610,6 +611,7 @@ class DurableReceiver:
         return due_at
 
     def _at(self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object) -> None:
+        """Schedule ``action(now, argument)``. If the heap has grown large, drop the expiry timers of ended spans."""
         self._serial += 1
         heappush(self.timers, (when, self._serial, action, argument))
         if len(self.timers) > 2 * (self._expiring + len(self.sequences)) + SPARE:
@@ -738,6 +740,7 @@ class DurableReceiver:
         self.wake(sequence)
 
     def _watch(self, sequence: InboundSequence, pending: PendingSpan) -> None:
+        """Start the expiry timer of a span, if the span has an expiry time."""
         if pending.span.expires_at is not None:
             self._expiring += 1
             self._at(pending.span.expires_at, self._expire, (sequence, pending))

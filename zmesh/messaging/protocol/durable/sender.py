@@ -87,7 +87,7 @@ class OutboundSequence:
         self.out: deque[OutboxEntry] = deque()
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
-        # No message has a higher number yet.
+        # This is the highest message number that has been queued so far.
         self.newest = 0
         # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
         # because a rollback of its disk has made it use some numbers twice.
@@ -160,6 +160,7 @@ class ReceivingNode:
         return order
 
     def _fill(self, spans: list[SentSpan], afters: list[int]) -> None:
+        """Collect one batch in ``spans``. For each span, ``afters`` gets the number of the preceding message."""
         left = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
         for priority in self._order():
             queue = self._queues[priority]
@@ -238,7 +239,7 @@ class DurableSender:
         # This maps each agent to its node.
         self._locations: dict[int, str] = {}
         self._nodes: dict[str, ReceivingNode] = {}
-        # A heap of (expiry time, serial number, entry).
+        # This heap has (expiry time, serial number, entry) tuples.
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
         self._serial = 0
@@ -510,6 +511,7 @@ class DurableSender:
                 # Try sending to this node again: an acknowledgement may have made room for more messages.
                 nodes[sequence.node] = None
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
+            # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
             if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
                 sequence.next_node = None
                 continue

@@ -2,8 +2,12 @@
 
 The sender keeps a work item in its journal until it is handled, although the chosen agent's node has stored it too. So
 the item survives the loss of either node. ``WorkBacklog`` counts the unfinished items of each agent, and
-``AssignedWork`` tracks those that other nodes have stored. ``AbsenceTracker`` decides when an agent has been away for
-so long that its work goes to another one. ``zmesh.messaging.durable.work_queue`` acts on all three.
+``AssignedWork`` tracks those that other nodes have stored. ``AbsenceTracker`` decides when an agent has been
+unreachable for so long that its work goes to another agent. ``zmesh.messaging.durable.work_queue`` acts on all three.
+
+An item's *target* is the capability or queue group that it was sent to. A *sequence* is the numbered stream of messages
+to one agent at one priority, and a *span* is a range of consecutive messages in it. A message has *ended* once it needs
+no further delivery.
 """
 
 from __future__ import annotations
@@ -17,8 +21,8 @@ from typing import Final
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.receiver import ANY_NUMBER
 
-# A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait in
-# the queue's backlog, from where they can go to any member.
+# A member of a queue group gets twice as many messages in advance as it has finished in one measuring period, within
+# these limits. Further messages wait on the sender, from where they can go to any member.
 MIN_PREFETCH: Final = 2
 MAX_PREFETCH: Final = 4096
 
@@ -37,7 +41,8 @@ class WorkBacklog:
         self.unfinished: Counter[int] = Counter()  # Counts each agent's messages in ``spans``.
         self.finished: Counter[int] = Counter()  # Counts those that have ended since ``update_prefetch``.
         self.is_draining = False  # While the node leaves, the prefetch is unlimited.
-        self.awaited: set[int] = set()  # Older events wait for these members, so newer ones may not use their room.
+        # Older messages are waiting for these members to have room, so newer messages must not take that room.
+        self.awaited: set[int] = set()
         self._reserved: Counter[int] = Counter()  # Counts the messages that are uncommitted, or in a backlog.
         self._finished_before: Counter[int] = Counter()  # ``finished`` had these values in the previous period.
 
@@ -75,6 +80,7 @@ class WorkBacklog:
         """How many more messages a member of a queue may get now. It can be negative."""
         if self.is_draining:
             return ANY_NUMBER
+        # The current period may have only just begun, so take the better of this period and the previous one.
         finished = max(self.finished[agent_id], self._finished_before[agent_id])
         return min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH) - self.work_of(agent_id)
 
@@ -108,7 +114,7 @@ class AssignedWork:
         return span in self._stored.get(span.sequence, ())
 
     def sequences(self) -> list[tuple[int, int, int]]:
-        """Each sequence (agent, priority) with unfinished spans, and its last stored number."""
+        """Return (agent, priority, last stored number) for each sequence that has unfinished spans."""
         return [(*key, next(reversed(spans)).last) for key, spans in self._stored.items()]
 
     def stored(self, span: SentSpan, node_id: str) -> None:
@@ -134,7 +140,7 @@ class AssignedWork:
         return [span for span in self._stored.get((to_agent, priority), ()) if span.last > last]
 
     def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[SentSpan]:
-        """The sequence's spans that have one of these numbers."""
+        """Yield the sequence's spans that overlap the numbers ``first`` to ``last``."""
         spans = takewhile(lambda span: span.first <= last, self._stored.get((to_agent, priority), ()))
         return (span for span in spans if span.last >= first)
 
@@ -173,7 +179,8 @@ class Reachability(enum.Enum):
 
     PRESENT = "present"
     ABSENT = "absent"  # The agent was closed, or its node has left, has restarted, or was never known.
-    SILENT = "silent"  # The agent's node is considered dead, but may only be cut off.
+    # The agent's node is presumed dead, but may still be running behind a network failure.
+    SILENT = "silent"
 
 
 # An absent agent keeps its work for this long. A node that restarts has registered its agents again by then.
@@ -181,10 +188,10 @@ ABSENT_S: Final = 2.0
 
 
 class AbsenceTracker:
-    """Tracks how long agents have been away."""
+    """Tracks how long agents have been absent or silent, to decide when their work goes to other agents."""
 
     def __init__(self, silent_s: float) -> None:
-        """Create the tracker. A silent node keeps its stored messages for ``silent_s``."""
+        """Create the tracker. The work of an agent on a silent node is reassigned after ``silent_s``."""
         self._silent_s = silent_s
         self._since: dict[int, float] = {}
 
@@ -201,7 +208,7 @@ class AbsenceTracker:
         self._since.pop(agent, None)
 
     def keep(self, agents: Iterable[int]) -> None:
-        """Forget all other agents: they have no work."""
+        """Keep tracking only ``agents``, because the others have no work left."""
         self._since = {agent: self._since[agent] for agent in agents if agent in self._since}
 
 

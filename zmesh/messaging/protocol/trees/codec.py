@@ -44,9 +44,10 @@ class LeaveTree(Struct, array_like=True, frozen=True, tag=5):
 
 
 class SignedFrame(Struct):
-    """A published part (topic and topic frame), its origin's signature over it, and the decoded topic frame.
+    """A broadcast frame, with the signature of the node that has published it (its origin).
 
-    At its origin it may still be unsigned, and ``topic_frame`` is None.
+    ``published`` is the signed data: the topic, followed by the encoded frame. ``topic_frame`` is the decoded frame. On
+    the origin itself, the frame may still be unsigned, and ``topic_frame`` is None.
     """
 
     published: bytes

@@ -2,6 +2,9 @@
 
 The membership protocol places all members on several hash rings. A node's neighbours are the members next to it on
 each ring, so the graph is connected, and the number of neighbours does not grow with the mesh.
+
+To find them, a node *walks* along each ring in both directions. It *greets* one member at a time with a HELLO message,
+until one answers. It sends a *Leave* message to a member that it no longer wants as a neighbour.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class Rings:
                 del ring[bisect_left(ring, (position, name))]
 
     def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
-        """The other members in both directions from a name's position on each ring, at most ``steps`` each."""
+        """Yield two walks per ring, one in each direction from ``name``. A walk has up to ``steps`` other members."""
         if self._unplaced:
             for number, ring in enumerate(self._rings):
                 ring.extend((view.ring_positions(other)[number], other) for other in self._unplaced)
@@ -93,7 +96,11 @@ class _Candidate(Struct):
 
 
 class NeighbourChanges(Struct, frozen=True):
-    """Changes to make, in order: send ``leave`` a Leave, remove the neighbours in ``drop``, add and greet ``greet``."""
+    """The changes that the caller must make, in the order of these fields.
+
+    First send a Leave to the members in ``leave``. Then remove the neighbours in ``drop``. Finally, add the members in
+    ``greet`` as neighbours, and send each a HELLO.
+    """
 
     leave: list[str] = field(default_factory=list)
     drop: list[str] = field(default_factory=list)
@@ -160,6 +167,7 @@ class Overlay:
         return not was_neighbour
 
     def _answered(self, now: float, candidate: _Candidate) -> None:
+        """Mark a member as responsive, and adapt the wait for answers to the time that this member has taken."""
         if candidate.try_s and not candidate.has_answered:
             needed_s = min(TRY_ANSWERS * (now - candidate.greeted_at), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
@@ -219,10 +227,12 @@ class Overlay:
                 wanted[name] = None
                 return
             if candidate is not None and now < candidate.greeted_at + candidate.try_s:
+                # The member was greeted, and still has time to answer.
                 wanted[name] = None
                 is_trying = True
                 self.wait_until(candidate.greeted_at + candidate.try_s)
             elif candidate is not None and now < candidate.retry_at:
+                # The member did not answer in time. Skip it until it may be greeted again.
                 self.wait_until(candidate.retry_at)
             elif not is_trying and self._is_eligible(name):
                 self._candidates[name] = _Candidate(now, self.try_s, we_want=True)
@@ -234,6 +244,7 @@ class Overlay:
     def _reconcile_candidate(
         self, now: float, name: str, candidate: _Candidate, is_wanted: bool, changes: NeighbourChanges
     ) -> None:
+        """Let go of a member that has left the mesh, has not answered in time, or is no longer needed."""
         if name not in self._rings:
             del self._candidates[name]
             if candidate.is_neighbour:

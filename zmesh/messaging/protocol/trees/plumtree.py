@@ -4,6 +4,10 @@ The algorithm is Plumtree: J. Leitao, J. Pereira, L. Rodrigues, Epidemic Broadca
 changes: each origin has its own tree, and its messages are numbered, so that one position describes which of them a
 node has.
 
+An *origin* is a node that broadcasts. A node's *position* for an origin is the number of the next message that it
+expects. Each node *pushes* an origin's frames to its children in the tree, and only *announces* its position to its
+other neighbours. ``Graft`` adds an edge to the tree, and ``Prune`` removes one.
+
 ``Plumtree`` is the protocol. ``overlay.py`` chooses the neighbours, on the rings of the membership.
 """
 
@@ -219,7 +223,7 @@ class OriginTree:
     def __init__(self, origin: str, incarnation: int, expected: int, children: Iterable[str]) -> None:
         self.origin = origin
         self.incarnation = incarnation
-        # The number of the next message. Earlier ones were delivered or counted as lost.
+        # This is the number of the next message. Earlier ones were delivered or counted as lost.
         self.expected = expected
         # The last frame has crossed this many links.
         self.hops = 0
@@ -230,6 +234,7 @@ class OriginTree:
         self.floods = False
         # These neighbours were sent a Prune, but may not have received it yet.
         self.pruned: dict[str, None] = {}
+        # This has what each neighbour has last reported about this origin.
         self.heard: dict[str, _Reported] = {}
         # Maps a neighbour to the number below which it holds no frames.
         self.gone: dict[str, int] = {}
@@ -334,11 +339,12 @@ class TreeSettings(Struct, frozen=True):
     graft_wait_s: float = 0.2
     # If that request has no answer after this time, another neighbour is asked.
     graft_retry_s: float = 0.5
-    # If no older node has answered within this time, all nodes must have just started.
+    # A new node waits this long for the positions of a node that was in the mesh before it. If none arrive, it
+    # concludes that all nodes have just started.
     settle_s: float = 2.0
     # A neighbour replaces the parent only if that saves at least this many hops.
     shortcut_hops: int = 2
-    # Frames are held for this long, for nodes that were cut off.
+    # Frames are held for this long, so that a node that was disconnected can still request them.
     hold_s: float = 60.0
     origin_hold_bytes: int = 4 * 1024 * 1024
     origin_hold_frames: int = 512
@@ -579,7 +585,7 @@ class OriginTrees:
             tree.expected = position
 
     def positions(self) -> tuple[OriginPosition, ...]:
-        """All positions beyond the first message."""
+        """Return this node's position for each origin that is known to have broadcast anything."""
         return tuple(tree.position for tree in self if tree.expected > 1)
 
     def remove_neighbour(self, neighbour: str) -> list[OriginTree]:
