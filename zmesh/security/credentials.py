@@ -47,7 +47,7 @@ _AMBIGUOUS_NAME: Final = re.compile(
 _ORDINARY_NAME: Final = re.compile(
     rb"(?i)(idempotency|page|next|continuation|sync|sort|partition|row|primary|object|cache|public)[-_]?(key|token)$"
 )
-# A parameter is in a URL, a form or a cookie.
+# This matches ``name=value`` in a URL, a form or a cookie.
 _PARAMETER: Final = re.compile(rb"(?<![^?&#;\s\"'])([\w.%-]{1,64})=\"?([^\x00-\x20\x7f-\xff&#;\"'\\<>]+)")
 # These patterns match a name and its value in JSON, in XML and in a multipart form.
 _BODY_FIELDS: Final = (
@@ -84,8 +84,10 @@ class Credentials:
 
     def __init__(self, sealer: Sealer | None = None) -> None:
         self._sealer = sealer
-        # The tuples are replaced and never changed, because a thread that logs may be reading them. They are separate,
-        # so that a body with many keys does not displace the credential in a request's header or URL.
+        # ``_of_heads`` has the credentials from the headers and URLs of requests. ``_of_bodies`` has those from request
+        # bodies and from responses. The two are separate, so that a body with many keys does not displace the
+        # credential in a header or URL. The tuples are replaced and never changed, because a thread that logs may be
+        # reading them.
         self._of_heads: tuple[bytes, ...] = ()
         self._of_bodies: tuple[bytes, ...] = ()
 
@@ -152,7 +154,10 @@ class Credentials:
         return original
 
     def hidden_from(self, observer: AbstractContextManager[Any]) -> AbstractContextManager[None]:
-        """Wrap a context manager, such as a span, so that only it sees the block's exception with masks."""
+        """Wrap ``observer``, such as a tracing span, so that it sees the block's exception with credentials masked.
+
+        The caller still gets the original exception.
+        """
         return _MaskedExit(self, observer)
 
     def mask_error(self, error: BaseException | None) -> list[tuple[BaseException, tuple[Any, ...]]]:
@@ -195,6 +200,7 @@ class _MaskedExit:
 
 
 def _most_recent(new: Iterable[bytes], old: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """Put the new credentials that can be masked before the old ones, and keep at most ``MAX_CREDENTIALS``."""
     # Masking a part of a character, or binary data, could make a recorded exception unreadable.
     usable = (word for word in new if len(word) >= MIN_CHARS and word.decode(errors="surrogateescape").isprintable())
     return tuple(islice(dict.fromkeys(chain(usable, old)), MAX_CREDENTIALS))
@@ -223,6 +229,7 @@ def _is_credential(name: bytes, value: bytes) -> bool:
 
 
 def _in_parameters(text: bytes, *, are_cookies: bool = False) -> Iterator[bytes]:
+    """Yield each suspicious ``name=value`` pair. For a credential, also yield the value alone, raw and decoded."""
     for match in _PARAMETER.finditer(text):
         # A form may have a nested name, such as ``user[password]``.
         name = match[1].removesuffix(b"%5D")
@@ -246,6 +253,7 @@ def _in_headers(headers: Headers) -> Iterator[bytes]:
 
 
 def _in_body(body: bytes | bytearray) -> Iterator[bytes]:
+    """Yield the credentials in a body: in a form, in the queries of URLs, and in JSON, XML or multipart fields."""
     is_long = len(body) > 2 * MAX_SEARCHED_BYTES
     text = bytes(body[:MAX_SEARCHED_BYTES] + b"\n" + body[-MAX_SEARCHED_BYTES:] if is_long else body)
     # The text of a prompt or of a reply may have source code, such as ``key=len``, which is no form.
@@ -256,7 +264,7 @@ def _in_body(body: bytes | bytearray) -> Iterator[bytes]:
     for parameters in queries:
         yield from _in_parameters(parameters)
     for name, value in chain.from_iterable(pattern.findall(text) for pattern in _BODY_FIELDS):
-        # Models sign their reasoning in a field with this name.
+        # A field named "signature" is skipped, because language models use it to sign their reasoning.
         if _is_credential(name, value) and not name.lower().endswith(b"signature"):
             yield value
             with suppress(ValueError):

@@ -1,7 +1,8 @@
 """Encrypts the files of a mesh on this machine: durable messages, dead letters, shared state, and the audit log.
 
-``zmesh/base/sqlite/encryption.py`` finds the key. Once the mark file exists, every process that opens a file encrypts
-it first. So if this process is killed half-way, all files can still be read.
+``encrypt_mesh`` first writes a *mark file*, which declares the directory encrypted and identifies the key. From then
+on, any process that opens an unencrypted file encrypts it first. So if this process is killed half-way, all files can
+still be read. ``zmesh/base/sqlite/encryption.py`` finds the key.
 """
 
 from __future__ import annotations
@@ -63,6 +64,8 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
         raise UsageError(
             f"there is no key in {file} ({KEY_VARIABLE}): generate one with `openssl rand -hex {KEY_BYTES}`"
         )
+    # An encrypted line of the audit log shows that a key is already in use, even if the mark file was lost. The present
+    # key must be able to decrypt that line.
     line = encrypted_line(directory)
     if key is not None and line and not LineBox(key).open([line])[0] and not (directory / MARK).exists():
         raise KeystoreError(
@@ -83,6 +86,7 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
     remaining = []
     for path in _plain_files(directory):
         try:
+            # Opening the file encrypts it, now that the mark file exists.
             with closing(connect(path)):
                 done.append(str(path))
         except (JournalError, OSError, sqlite3.Error) as error:
@@ -92,7 +96,7 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
 
 
 def check_key(directory: Path) -> None:
-    """Raise ``KeystoreError`` if the files of a mesh are encrypted, and this process could not write them so."""
+    """Raise ``KeystoreError`` if a mesh's files are encrypted, and this process lacks the right key or the driver."""
     try:
         if find_key(directory / DIRECTORY) is not None:
             check_driver()

@@ -1,7 +1,8 @@
 """``HOME/MESH/inventory.msgpack``: what this machine has learnt about machines and invitations. It has no secrets.
 
-Entries only gain knowledge, in any order. So processes and machines combine theirs without agreeing on anything.
-Each machine removes the entries of forgotten machines by itself.
+Two entries about the same machine or invitation can always be merged (``joined``), and a merge only adds information.
+So processes and machines can exchange entries in any order, without coordination. Deletions are not exchanged: each
+machine removes the entries of forgotten machines by itself.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def label_of(invitation_id: bytes) -> str:
 
 
 class MachineEntry(Struct, frozen=True, array_like=True):
-    """A name, and the keys that were certified for it. Zero and empty values are not known."""
+    """A machine's name, and the keys that were certified for it. A field that is zero or empty means "unknown"."""
 
     name: str
     holder: bytes  # the hash of its keys
@@ -64,7 +65,7 @@ class MachineEntry(Struct, frozen=True, array_like=True):
 
 
 class InvitationEntry(Struct, frozen=True, array_like=True):
-    """An invitation without its secret. Zero and empty values are not known."""
+    """An invitation without its secret. A detail that is unknown is zero or empty."""
 
     label: str
     expires_ms: int
@@ -75,7 +76,7 @@ class InvitationEntry(Struct, frozen=True, array_like=True):
     # The invitation was created for this many machines.
     machines: int = 0
     made_ms: int = 0
-    # Only this machine, which created the invitation, accepts it.
+    # ``by`` names the machine that created the invitation. No other machine accepts the invitation.
     by: str = ""
 
     def joined(self, other: InvitationEntry) -> InvitationEntry:
@@ -121,6 +122,7 @@ def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords
 
 
 def _differ(before: InventoryRecords, after: InventoryRecords, slack_ms: int) -> bool:
+    """Whether the records have changed, apart from contact times that advanced by at most ``slack_ms``."""
     if before.invitations != after.invitations or len(before.machines) != len(after.machines):
         return True
     return any(

@@ -1,4 +1,8 @@
-"""``Reach``: the machines on which something has taken effect, and those on which it has not."""
+"""``Reach``: the machines on which something has taken effect, and those on which it has not.
+
+An administrative change, such as a revocation or a new policy, cannot reach a machine that is off. Its result therefore
+includes a ``Reach``, which tells the operator which machines are missing, and why.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,8 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 
 Cause = Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
-MAX_NAMED: Final = 10  # machines in one sentence
+# A message lists at most this many machines by name.
+MAX_NAMED: Final = 10
 
 
 @exported_from("zmesh.security")

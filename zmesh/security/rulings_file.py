@@ -1,5 +1,8 @@
 """The encoding of the authority's rulings, and the file with all rulings and the policy that this machine knows.
 
+A *ruling* is a CA's signed decision, such as a revocation or a delegation. Every node stores all rulings, and passes
+them on to its peers.
+
 ``zmesh/security/protocol/rulings.py`` decides which rulings are in force. All nodes and ``zmesh`` commands of a home
 directory share the file, so each of them knows within a second what another one has learnt or decided.
 """
@@ -78,7 +81,8 @@ def signed_part(ruling: Ruling) -> bytes:
     return CONTEXT + msgspec.msgpack.encode(ruling)
 
 
-@lru_cache(maxsize=MAX_REMEMBERED)  # nodes with different rulings send each other all of theirs
+# The result is cached, because nodes whose rulings differ send each other all of them, including the known ones.
+@lru_cache(maxsize=MAX_REMEMBERED)
 def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRuling:
     """Decode a ruling, and check that the authority of this mesh has signed it. Raises ``ProtocolViolation``.
 
@@ -253,7 +257,10 @@ class Rulings:
         return False
 
     def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
-        """Internal. The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
+        """Internal. Return the signed ruling that makes this chain invalid, to be sent to the chain's owner.
+
+        A refused node is shown only this ruling, and none of the others.
+        """
         try:
             _, _, chain = prove(certificate, self._mesh_id, self._authority_public)
         except CertificateRefused:
@@ -315,15 +322,15 @@ class Rulings:
         ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
         """
         added = []
-        left = MAX_REFUSED
+        refusals_left = MAX_REFUSED
         for data in rulings:
-            if not left:
+            if not refusals_left:
                 break
             try:
                 if self._add(data):
                     added.append(data)
             except ProtocolViolation as violation:
-                left -= 1
+                refusals_left -= 1
                 refused(violation)
         return tuple(added)
 
@@ -432,6 +439,7 @@ class Rulings:
             save(self._members_path, MembersFile(self._members))
         else:
             with explained("write", self._members_path):
+                # ``away_s`` reads the time of the last contact from the file's modification time.
                 self._members_path.touch()
 
     def members(self) -> dict[str, bytes]:

@@ -301,6 +301,8 @@ class Tokens:
                     raise UsageError(
                         f"the key of {name!r} stays the same, so there is no overlap: pass a new public key"
                     )
+                # The previous secret expires exactly at the end of the overlap, and older secrets no later than that. A
+                # secret that has already expired is not revived.
                 end_ms = now_ms + _span_ms(overlap_s)
                 for index, each in enumerate(tokens):
                     if (

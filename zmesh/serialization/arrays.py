@@ -21,7 +21,8 @@ from zmesh.serialization.mismatch import Mismatch
 
 # The MessagePack extension type of an array's bytes.
 ARRAY_BYTES: Final = 1
-# The limit on empty rows in one value. They take no room in MessagePack, but each becomes a list in JSON.
+# One value may have this many empty rows, as in the shape ``(1000, 0)``. They take no room in MessagePack, but each
+# becomes a list in JSON.
 MAX_EMPTY_ROWS: Final = 100_000
 # An array of strings pads each string to the longest. That may increase their size by at most this factor.
 MAX_PADDING: Final = 64
@@ -33,7 +34,8 @@ EXACT_FLOAT_LIMIT: Final = 2**53
 # The allowed dtypes are booleans, numbers, times and strings of fixed size. The bytes of objects would be pointers.
 _DTYPE: Final = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[\w{1,12}\])?")
 _FIELDS: Final = frozenset({"dtype", "shape", "data"})
-# What lists may hold, by the kind of the dtype. JSON has null for NaN.
+# ``_ITEM_TYPES`` has the Python types that nested lists may hold, by ``dtype.kind``. Other kinds take ``_NUMBERS``,
+# which includes None because JSON writes NaN as null.
 _NUMBERS: Final[set[type]] = {int, float, type(None)}
 _ITEM_TYPES: Final[dict[str, set[type]]] = {
     "b": {bool},
@@ -112,7 +114,10 @@ def empty_rows(shape: Sequence[int]) -> int:
 
 
 def surplus_rows(shape: Sequence[int]) -> int:
-    """Count the lists in an array's JSON that exceed four per item. Axes of length 1 can turn 1 MiB into gigabytes."""
+    """Count the lists in an array's JSON beyond an allowance of four lists per item.
+
+    A shape such as ``(n, 1, 1, ...)`` wraps each item in one list per axis, which can turn 1 MiB into gigabytes.
+    """
     *rows, items = accumulate(shape, mul, initial=1)
     return max(0, sum(rows) - 4 * items) if items else 0
 
@@ -172,6 +177,7 @@ def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
         return None
     if len(items) != math.prod(shape):
         return None
+    # Group the flat items into rows, beginning with the innermost axis.
     for axis in reversed(range(len(shape))):
         size = shape[axis]
         items = [items[row * size : (row + 1) * size] for row in range(math.prod(shape[:axis]))]

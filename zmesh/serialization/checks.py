@@ -1,4 +1,10 @@
-"""Checks of typed values, for what the libraries that decode or encode them let through."""
+"""Checks of typed values, for what the libraries that decode or encode them let through.
+
+msgspec and pydantic may round a large integer to a float, ignore some constraints, or write an infinite float as null.
+The functions here detect that by walking a value together with its declared type, ``kind`` (see ``graph.py``). A type's
+``traits`` say what it can contain, so that irrelevant parts are skipped. A *column* is a batch of values that have the
+same declared type, such as one field of all records in a list.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +81,7 @@ def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> N
 
 
 def _check_any(members: list[Type], value: Any, all_of_them: bool) -> None:
+    """Accept a value that satisfies the constraints of any of these union members. Otherwise, raise the first error."""
     errors = []
     for member in members:
         try:
@@ -88,7 +95,7 @@ def _check_any(members: list[Type], value: Any, all_of_them: bool) -> None:
 
 
 def check_finite(kind: Type, value: Any) -> None:
-    """Raise ``Mismatch`` for a float that JSON would turn into null. Only NaN may, where the type allows null."""
+    """Raise ``Mismatch`` for a float that JSON would turn into null. NaN is accepted where the type allows None."""
     core = kind.core
     if graph.FLOATS not in core.traits and graph.ARRAYS not in core.traits:
         return

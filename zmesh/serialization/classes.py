@@ -1,5 +1,9 @@
 """How a class is named in a payload, and which loaded class a received name selects (docs/spec/14-functions.md).
 
+A parameter that is annotated ``Animal`` may be given a ``Dog``. The sender then adds the instance's *lineage* to its
+encoded map: the full names of its class and bases, such as ``["zoo:Dog", "zoo:Animal"]``. The receiver builds the first
+of these classes that it has loaded. ``Animal`` is called the *declared* class.
+
 A name is only ever compared with a declared class and its loaded subclasses. Nothing is imported or looked up in a
 module, so a sender cannot make the receiver build a class that its annotation does not allow.
 """
@@ -74,7 +78,8 @@ def family(base: type) -> list[type]:
 def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | None:
     """The first named class that is the declared one or a loaded subclass, with the position of its name.
 
-    Modules are ignored where they say nothing: for a script, and if the sender has the declared class elsewhere too.
+    A name normally has to match with its module. The module is ignored in two cases: if either side defines the class
+    in its main script, and if the sender has the declared class itself in another module (``has_moved``).
     """
     names = list(names)
     declared = generic_origin(declared)
@@ -101,7 +106,10 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
 
 
 def is_other_member(declared: type, names: list[str], members: Members) -> bool:
-    """Whether the sender's type has the declared class among its ``members``, but the named class is not that one."""
+    """Whether the payload is another member of the sender's union than the one that the receiver has declared.
+
+    For example, the sender's type is ``Cat | Dog``, the receiver has declared ``Cat``, and ``names`` says ``Dog``.
+    """
     if not names or nearest_loaded(declared, names):
         return False
     return any(nearest_loaded(declared, member) for member in members)

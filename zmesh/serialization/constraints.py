@@ -1,4 +1,8 @@
-"""Constraints on values, as ``msgspec.Meta``, annotated-types and pydantic's ``Field`` declare them."""
+"""Constraints on values, as ``msgspec.Meta``, annotated-types and pydantic's ``Field`` declare them.
+
+``Annotated[int, Meta(ge=1)]``, ``Annotated[int, Ge(1)]`` and ``Field(ge=1)`` all become ``Constraint("ge", 1)``, which
+can be checked without those libraries. A ``note`` is one item of an annotation's metadata.
+"""
 
 from __future__ import annotations
 

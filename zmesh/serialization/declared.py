@@ -2,6 +2,10 @@
 
 A caller that gets JSON, or that uses the gateway, has only the schema. What a subclass adds, such as a password hash,
 must not reach that caller.
+
+For example, if a function is annotated to return ``User`` and returns a ``StoredUser``, only the fields of ``User`` are
+sent. ``is_as_declared`` is the fast check that nothing needs to be dropped, and ``as_in_schema`` does the reduction.
+``graph.py`` explains types, traits and columns.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) ->
 
 
 def _is_exact(core: Type, column: Collection[Any]) -> bool:
+    """Whether all values in a column have the declared class, and a ``TypedDict`` has no undeclared key."""
     if isinstance(core, Alternatives | FixedTuple):
         return all(map(core.is_class_of, column))
     classes = set(map(type, column))
@@ -74,7 +79,10 @@ def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True)
 
 
 def has_own_serializer(kind: Type) -> bool:
-    """Whether pydantic's JSON of a type differs from the JSON of its values, which a model writes itself."""
+    """Whether a type must be written through its pydantic adapter, as one with a ``PlainSerializer`` must.
+
+    This is false for a model, because a model's instance applies its serializers by itself.
+    """
     if not isinstance(kind, Delegated) or kind.is_model or kind.adapter is None:
         return False
     return isinstance(kind.inner, Record) or has_serializer(getattr(kind.annotation, "__metadata__", ()))
@@ -105,6 +113,7 @@ def _as_plain(value: Any, as_json: bool = True) -> Any:
 
 
 def _reduce_record(kind: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
+    """Reduce a value whose declared type has fields. The names of omitted fields are added to ``dropped``."""
     if is_framework_base(kind.cls):
         # A base such as ``BaseModel`` declares nothing, so it is treated like ``Any``.
         return value
@@ -126,7 +135,10 @@ def _reduce_record(kind: Record, value: Any, dropped: Dropped, as_json: bool) ->
 
 
 def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped, as_json: bool) -> dict[Any, Any]:
-    """Drop the undeclared keys of a map. One that lacks a required field is no such record, and keeps them all."""
+    """Drop the keys of ``data`` that ``kind`` does not declare. ``cls`` is the class of the original value.
+
+    A value of an unrelated class that lacks a required field does not match ``kind`` at all, and keeps all its keys.
+    """
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
     keeps_unknown = kind.keeps_unknown
@@ -152,6 +164,8 @@ def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped,
 def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> Any:
     """Write an instance of a model's subclass as the declared model. Fields that the subclass masks stay masked."""
     cls: Any = type(model)
+    # The subclass excludes these declared fields, or has its own serializers for them. The declared model's serializer
+    # would reveal them, so they are left out at first, and the subclass writes them at the end.
     overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
     undeclared = set(cls.model_fields)
     if not kind.keeps_unknown:

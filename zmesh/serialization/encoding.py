@@ -213,7 +213,8 @@ class Writer:
         self._has_overlaps = graph.OVERLAPS in kind.traits
         self._has_clock_times = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
         may_name = graph.RECORDS in kind.traits or self._has_overlaps
-        # For the hot path: writes MessagePack, and raises ``Mismatch`` or ``UNWRITABLE``. ``write`` says what is wrong.
+        # The hot path calls this function to write MessagePack. It raises ``Mismatch`` or ``UNWRITABLE``. After a
+        # failure, call ``write`` to get a helpful error.
         self.quickly: Callable[[Any], bytes] = self._with_names if may_name else self._encode
         if self._has_clock_times:
             self.quickly = self.write
@@ -286,6 +287,7 @@ class Writer:
 
 
 def _outside_models(kind: Type) -> list[Type]:
+    """Return the types within ``kind``, without descending into those that pydantic handles."""
     return graph.all_types(kind, enters=lambda part: not (isinstance(part, graph.Delegated) and part.adapter))
 
 
@@ -363,14 +365,14 @@ class Reader:
     def _checked_msgpack(self, payload: Payload) -> Any:
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES
         for mark in self._marks:
-            # Looking for one byte takes a tenth of the time.
+            # Search for the mark's first byte before the whole mark, because that is ten times as fast.
             if (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark):
                 return self._load_marked(payload)
         try:
             value = self._msgpack(payload)
         except _HasExtension:
             return self._load(payload)
-        # Only the two formats of 64-bit integers hold numbers that a float cannot.
+        # Only 64-bit integers can lose digits as floats. In MessagePack, they begin with 0xCF or 0xD3.
         may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
         if may_round and checks.may_have_rounded(self.type, value):
             return self._load(payload)
@@ -436,7 +438,10 @@ class Reader:
         return (is_unvalidated or self._keeps_classes) and any(cls in type(value).__mro__ for cls in origins)
 
     def record_checked(self, value: object) -> bytes:
-        """``record``, for a value that ``read`` has made. Its defaults and validators need not keep to its type."""
+        """Like ``record``, but without validation, for a value that ``read`` has returned.
+
+        Such a value could fail a second validation, because defaults and validators may produce other types.
+        """
         snapshot = self._snapshots.write(value)
         with suppress(Mismatch):
             data = write(value)
@@ -497,7 +502,7 @@ def _extension(code: int, view: memoryview) -> Any:
 
 
 def _briefly_explained(text: str) -> Mismatch:
-    """An error of msgspec, without the value that came."""
+    """Convert the text of a msgspec error to a ``Mismatch``, which has the path but does not show the wrong value."""
     problem, path = (part or "" for part in _ERROR_WITH_PATH.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
     if field := _FIELD_ERROR.fullmatch(problem):
         kind, name = field.groups()

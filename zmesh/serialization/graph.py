@@ -1,5 +1,9 @@
 """The nodes of a resolved type, and how a value is traversed along them.
 
+For example, ``list[Order | None]`` becomes a ``Container``, whose item is an ``Alternatives`` of a ``Record`` and a
+``Scalar``. A node's *traits* say what can occur anywhere within it, such as floats. Its *shapes* are the kinds of
+encoded data that it accepts, such as "array". Its *core* is the node that remains without aliases and metadata.
+
 The graph of a recursive type has cycles. After ``resolver.resolve`` has returned a graph, any thread may use it.
 """
 
@@ -27,8 +31,9 @@ Column = tuple["Type", Collection[Any]]
 # The module name of the generated classes that hold the arguments of a function.
 ARGUMENTS_MODULE: Final = "zmesh.arguments"
 
-# Traits. A type has one if it or any type within it has it, so that a traversal can skip the parts that lack it.
-# ``Any``, or a class of which only pydantic knows the contents.
+# The constants below are the traits. A type inherits the traits of all types within it, so that a traversal can skip
+# the parts that lack a trait. Each comment says what gives a type that trait. For ``UNTYPED``, it is ``Any``, or a
+# class whose contents only pydantic knows.
 UNTYPED: Final = "untyped"
 # A class with fields.
 CLASSES: Final = "classes"
@@ -136,7 +141,10 @@ class Type:
         return iter(())
 
     def part_columns(self, values: Collection[Any], trait: str) -> Iterator[Column]:
-        """Each part that has a trait, with its values in all of these instances. A default may be of any class."""
+        """Yield a column for each part of this type that has ``trait``, with that part's values in all ``values``.
+
+        A column may contain values of an unexpected class, because the defaults of fields are not validated.
+        """
         return iter(())
 
 
@@ -365,7 +373,7 @@ class Record(Type):
         return found
 
     def contradicts(self, other: Record) -> bool:
-        """Whether a constant tells every instance of this class from those of another."""
+        """Whether a tag or a ``Literal`` field distinguishes every instance of this class from those of ``other``."""
         shared = self.constants.keys() & other.constants.keys()
         return any(all(choice not in other.constants[key] for choice in self.constants[key]) for key in shared)
 

@@ -1,20 +1,30 @@
-"""Tells malformed JSON from ordinary text, and describes its syntax errors by line and column."""
+"""Tells malformed JSON from ordinary text, and describes its syntax errors by line and column.
+
+Input that may be either JSON or plain text is ambiguous if it does not parse. ``{name: 'Ann'}`` was meant as JSON and
+deserves a syntax error, whereas ``{price:.2f}`` is just text. The heuristics here make that distinction.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-INSPECTED_CHARS: Final = 10_000  # The beginning of a text decides what it is.
+# Only this many characters at the start of a text are searched for the beginning of JSON.
+INSPECTED_CHARS: Final = 10_000
 LEADING_COMMENTS: Final = re.compile(r"\s*+(?:(?://|#)[^\r\n]*+\s*+|/\*.*?\*/\s*+)*+", re.DOTALL)
 
+# A gap is any run of whitespace and comments.
 _GAP: Final = LEADING_COMMENTS.pattern
 _QUOTES: Final = "\"'\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
+# This matches "{" and the first key. Group 1 is a key in any kind of quotes, and group 2 is an unquoted key.
 _KEY: Final = rf"\{{{_GAP}(?:\\?[{_QUOTES}]++([^{_QUOTES}\\:]*)|([^\W\d][\w-]*+)[{_QUOTES}]?\s*[:=])"
 # A Markdown fence, or the quotes that cmd.exe does not remove, can precede an object.
 _OBJECT: Final = re.compile(rf"{_GAP}(?:```\w*+\s*|['\"])?{_KEY}", re.DOTALL)
+# An array looks like JSON if its first item is quoted, or is a number or keyword that is followed by a comma.
 _FIRST_ITEM: Final = rf"[{_QUOTES}]|(?:-?[\d.]++|true|false|null)\s*,"
+# This matches the start of an object, or of an array at any depth of nesting.
 _STRUCTURE: Final = re.compile(rf"{_GAP}(?:{_KEY}|(?:\[{_GAP})++(?:{_KEY}|{_FIRST_ITEM}))", re.DOTALL)
+# These texts begin like JSON, but are not meant as one JSON value.
 _OTHER_TEXT: Final = re.compile(
     r"""\s*+(?:
         \{\w++[:=](?: .?[<>^.%] | \} | [^\s{}]*+\}\s*\S )  # a template: {price:.2f} or {count:3} items

@@ -46,6 +46,7 @@ from zmesh.serialization.resolver import CACHED_TYPES, resolve
 from zmesh.serialization.unions import candidates_for, is_whole, member_name, wrong_shape
 from zmesh.serialization.wire import CLASS_KEY
 
+# For a type with one of these traits, even plain data must pass through ``Loader._prepare`` before pydantic sees it.
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
@@ -141,11 +142,14 @@ class Loader:
         self._is_declared_only = decoded.is_declared_only if decoded else is_json
         self._names_classes = bool(decoded and decoded.names_classes)
         self._has_decimals = bool(decoded and decoded.has_decimals)
+        # Plain data has no class names, decimals or arrays, so msgspec can convert it directly.
         self._is_plain = not (self._names_classes or self._has_decimals or (decoded and decoded.has_arrays))
         self._checks_floats = False
+        # This caches the chosen type and the loaded value, or the error, by the declared type and the data's ``id``.
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         # How many instances ``_prepare`` has built. Data that contains one cannot be given to pydantic as JSON.
         self._instances = 0
+        # These count the class names in the payload that did and did not fit a declared class, for ``_best_member``.
         self._matched_names = 0
         self._ignored_names = 0
         self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
@@ -153,6 +157,7 @@ class Loader:
         self._losses: list[str] = []
 
     def load_whole(self, kind: Type, value: Any) -> Any:
+        """Load a whole payload. If an integer may have been rounded to a float, load it again with exact checks."""
         loaded = self._load_or_coerce(kind, value)
         if graph.FLOATS in kind.traits and may_have_rounded(kind, loaded):
             self._checks_floats = True
@@ -489,7 +494,7 @@ class Loader:
         return loaded
 
     def _prepare(self, kind: Type, value: Any, by_alias: bool, *, is_chosen: bool = False) -> Any:  # noqa: C901  # one case for each kind of type
-        """Data as pydantic needs it to build exactly what was sent. Errors in it are left for pydantic to find.
+        """Rewrite data so that pydantic builds exactly what was sent. Most errors are left for pydantic to find.
 
         With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
         """
@@ -638,7 +643,11 @@ def _hashable(value: Any) -> Any:
 
 
 def _fields_by_key(kind: Record, value: dict[Any, Any], *, is_json: bool) -> dict[Any, RecordField]:
-    """What each key of a map means. A model from Python has the names of all fields, or all its output aliases."""
+    """Return the field that each key of a map stands for.
+
+    A Python sender writes a model either with all field names or with all output aliases, so both spellings are tried
+    for MessagePack. Otherwise, field names and validation aliases are accepted.
+    """
     by_name = {field.key: field for field in kind.fields}
     if not is_json:
         declared = getattr(kind.cls, "model_fields", {})

@@ -28,7 +28,7 @@ class Mismatch(Exception):
         self.problem = problem
 
     def inside(self, step: Step) -> Mismatch:
-        """The same error, as seen from the value that contains the wrong one."""
+        """Return this error with ``step`` put before its path: ``items[2]`` inside "order" is ``order.items[2]``."""
         if isinstance(step, str):
             start = step[:SHOWN_CHARS]
         elif isinstance(step, int):

@@ -11,6 +11,7 @@ from typing import Any, Final
 Schema = dict[str, Any]
 
 PREFIX: Final = "#/$defs/"
+# The value of each of these JSON Schema keywords is a schema, or a list of schemas.
 _WITH_SCHEMAS: Final = (
     "items",
     "prefixItems",
@@ -26,6 +27,7 @@ _WITH_SCHEMAS: Final = (
     "then",
     "else",
 )
+# The value of each of these keywords maps names to schemas.
 _WITH_NAMED_SCHEMAS: Final = ("properties", "patternProperties", "$defs")
 
 
@@ -51,7 +53,7 @@ def referenced_name(schema: Mapping[str, Any]) -> str | None:
 
 
 def copied(schema: Mapping[str, Any]) -> Schema:
-    """A deep copy of any depth."""
+    """Return a deep copy. Unlike ``copy.deepcopy``, this does not recurse, so any depth of nesting works."""
     root = dict(schema)
     pending: list[Any] = [root]
     while pending:

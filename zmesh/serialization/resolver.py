@@ -1,4 +1,8 @@
-"""Resolves an annotation into a graph of types. This is the only module that interprets annotations."""
+"""Resolves an annotation into a graph of types. This is the only module that interprets annotations.
+
+``graph.py`` defines the nodes of the graph and their *traits*. ``resolve`` works in three passes: it builds a node for
+each part of the annotation, propagates the traits to the enclosing types, and rejects unsupported types.
+"""
 
 from __future__ import annotations
 
@@ -244,6 +248,7 @@ class _Resolver:
         return self._known[key]
 
     def _annotated(self, annotation: Any, names: Names) -> Type:
+        """Resolve ``Annotated``. Metadata for pydantic adds a ``Delegated`` node, and the rest a ``Constrained``."""
         kind = self._type(annotation.__origin__, names)
         metadata = annotation.__metadata__
         foreign = [each for each in metadata if is_foreign(each)]
@@ -345,6 +350,7 @@ class _Resolver:
             # msgspec confuses the type variables of a TypedDict with those of its bases.
             record.traits.add(graph.NOT_FOR_MSGSPEC)
         bases = list(reversed(arguments)) if record.flavor is not Flavor.TYPED_DICT else list(arguments)
+        # Each field takes its type arguments from the class that declares it.
         owners = {name: base for base in bases for name in getattr(base, "__annotations__", ())}
         return {name: _substituted(hint, arguments[owners.get(name, cls)]) for name, hint in hints.items()}
 

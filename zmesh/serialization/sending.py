@@ -2,6 +2,10 @@
 
 An encoding does not say which class a value had. Wherever the annotation would let the receiver build another class,
 the sender adds the name of the class. A value that needs no name is encoded exactly as msgspec encodes it.
+
+There are two cases. If the sender knows the declared type, ``with_class_names`` names subclasses, and members of a
+union that are encoded alike. Without the type, ``write_with_likely_names`` names the classes that a receiver is likely
+to mistake: subclasses, and classes with the same fields as another class. ``wire.py`` has the format.
 """
 
 from __future__ import annotations
@@ -137,7 +141,7 @@ def as_data(value: Any, changed: dict[Any, Any]) -> Any:
 
 
 def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
-    """A field that the model excludes, or serializes in its own way, stays as the model writes it."""
+    """Dump a model with the ``changed`` values. Fields that it excludes or serializes itself are not replaced."""
     cls: Any = type(model)
     names = changed.keys() - custom_fields(cls)
     if cls.__pydantic_root_model__ and names:
@@ -183,7 +187,8 @@ def _in_union(union: Alternatives, value: Any) -> Any:
         return converted
     if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
         rivals = [rival for rival in rivals if _may_be_taken_for(core, rival)]
-        # An older node would refuse or keep the name, and it takes the first member anyway.
+        # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field. So
+        # the name is omitted if the class comes before its rivals, because the receiver then chooses it anyway.
         is_first = member is next(leaf for leaf in union.leaves if leaf.core is core or leaf.core in rivals)
         is_exempt = is_first and (core.forbids_unknown or core.keeps_unknown) and all(map(_is_class, rivals))
         if not rivals or is_exempt:
@@ -211,6 +216,7 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
     keys = {field.key for field in own.fields}
     if not own.keeps_unknown and any(field.is_required and field.key not in own.keys for field in other.fields):
         return False
+    # The map may omit optional fields. The other class is a rival if it accepts all keys that are always present.
     is_partial = own.flavor is Flavor.STRUCT or own.keeps_unknown or any(not field.is_required for field in own.fields)
     needed = {field.key for field in own.fields if field.is_required} if is_partial else keys
     return other.keeps_unknown or own.keeps_unknown or needed <= other.keys
@@ -278,7 +284,8 @@ def write_with_likely_names(value: Any) -> bytes:
 
 def with_likely_names(value: Any) -> Any:
     """The value as ``write_with_likely_names`` encodes it."""
-    # After an error, the value is encoded as it is. That either reports the error, or leaves its cause out.
+    # If naming fails, return the original value. When the caller encodes that value, the encoder either reports the
+    # same error, or succeeds because it omits the offending field.
     with suppress(Mismatch, *wire.UNWRITABLE):
         named = _with_names(value, names_all=False)
         if named is not value:
@@ -288,7 +295,11 @@ def with_likely_names(value: Any) -> Any:
 
 
 def accepts_class_names(schema: Schema) -> bool:
-    """Whether a receiver asks for names, or has only classes that ignore them, as a worker of version 0.4.0 needs."""
+    """Whether class names may be sent to a receiver with this schema.
+
+    A receiver may ask for names explicitly. A worker of version 0.4.0 does not understand them, so they are safe only
+    if every map in its schema is a class that ignores unknown keys.
+    """
     if schema.get(wire.NAMES_CLASSES):
         return True
     parts = list(subschemas(schema))
@@ -347,7 +358,8 @@ def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
         is_named = names_all or is_subclass
     else:
         names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
-        # Version 0.4.0 refuses the name if the class forbids unknown fields. Its base refuses added fields anyway.
+        # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a
+        # field. No field is lost silently, because the base class refuses the subclass's added fields.
         is_named = names_all or (is_subclass and not record.forbids_unknown) or classes.has_twin(record)
         is_named = is_named and not (record.is_array or record.is_root)
     custom = custom_fields(cls) if wire.is_model(cls) else ()

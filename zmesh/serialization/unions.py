@@ -1,4 +1,10 @@
-"""Which members of a union a piece of plain data may stand for."""
+"""Which members of a union a piece of plain data may stand for.
+
+A *member* is one alternative of a union, such as ``Cat`` in ``Cat | Dog``. Members are first filtered by the data's
+*shape*, such as "str" or "object". If several members accept a map, a class name in the map decides. Without a name,
+members whose *constants* (tags and ``Literal`` fields) contradict the map are dropped, and the others are ranked by how
+many of its keys they use. The loader then tries the candidates in that order.
+"""
 
 from __future__ import annotations
 
@@ -151,8 +157,9 @@ def _classes_of(kind: Type) -> list[type]:
 def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool, bool]:
     """Rank a type for a map. The result is (number of keys used, is a dict, has exactly these keys).
 
-    The last two break ties, but only for MessagePack. Its sender would have named an instance that competes with a
-    dict, and writes all the fields of an instance that it does not name.
+    The last two items break ties, but only for MessagePack (``prefers_dicts``). A MessagePack sender names any instance
+    that could be mistaken for a dict, so an unnamed map is more likely a dict. It also writes all fields of an unnamed
+    instance, so a class with exactly these keys is the next best match.
     """
     if not isinstance(kind, Record) or kind.is_root:
         return len(value), prefers_dicts and isinstance(kind, Dictionary), prefers_dicts

@@ -42,9 +42,11 @@ CLASS_MARK: Final = CLASS_KEY.encode()
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
 OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
 OFFSET_STEP: Final = datetime.timedelta(minutes=5)
-# Offsets of up to 18 hours can be sent. Their code adds at most 433 ns to the timestamp, which other readers round off.
+# Offsets of up to 18 hours can be sent. A datetime has only microseconds, so the last three digits of the timestamp's
+# nanoseconds are free to hold the offset, as a code from 1 to 433. Other readers round that code off.
 MAX_OFFSET_STEPS: Final = 216
-# Arguments with the header of "map 32" select no subclass, and their result has only declared fields.
+# A sender restricts a call to the declared fields by encoding its arguments with this header, "map 32". Class names in
+# the arguments then select no subclass, and the result has only declared fields.
 DECLARED_ONLY: Final = 0xDF
 DECLARED_ONLY_ARRAY: Final = 0xDD  # The header of "array 32" means the same in a message without an encoding.
 # The MessagePack extension type of a value that a job has recorded.
@@ -477,6 +479,7 @@ def _with_local_times(payload: Payload) -> bytearray:
     changed = bytearray(payload)
     for position in _item_starts(payload):
         if changed.startswith(OFFSET_MARK, position):
+            # The header has six bytes, of which the last is the extension type. Four bytes of nanoseconds follow.
             code = int.from_bytes(changed[position + 6 : position + 10]) % 1000
             if 1 <= code <= 2 * MAX_OFFSET_STEPS + 1:
                 changed[position + 5] = _LOCAL_TIME % 256

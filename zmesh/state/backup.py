@@ -307,7 +307,8 @@ def _create_new_group(path: Path, node_id: str) -> None:
 def leap_if_alone(path: Path, node_id: str) -> bool:
     """Raise the fencing tokens of a restored Raft store, if this node is its only member. Returns whether it is.
 
-    With several members, it stays as it is: they have later tokens, or must all compute the same ones.
+    The *leap* keeps the store from issuing a token again that it issued after the backup. A store with several members
+    is left unchanged: either the others have the later tokens, or all members must compute the same ones.
     """
     with closing(Journal(path, RAFT_FILE)) as journal:
         log = RaftLog(journal)

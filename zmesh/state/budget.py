@@ -1,4 +1,9 @@
-"""The budget of the Raft store or etcd: how full it is, when to warn, and when to refuse new work."""
+"""The budget of the Raft store or etcd: how full it is, when to warn, and when to refuse new work.
+
+The *budget* is the store's size limit, ``store_limit_bytes``. Each node keeps a recent measurement of the store's size,
+and checks its own writes against it. At 80% of the limit, a node warns and deletes old finished jobs. At the limit, it
+refuses new jobs, strong keys and actors.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +81,10 @@ class StoreUsage(Struct, frozen=True, gc=False):
 
 
 class UsageWarning:
-    """The problem of a store or a queue that is nearly full. It polls while it lasts, so it ends on an idle node."""
+    """Reports an incident while a store or a queue is nearly full.
+
+    It polls the usage meanwhile, so that the incident ends even on a node that writes nothing.
+    """
 
     def __init__(
         self,
@@ -86,7 +94,7 @@ class UsageWarning:
         incidents: IncidentLog,
         tasks: Tasks,
     ) -> None:
-        """``measure`` leads to a call of ``update``."""
+        """``measure`` must fetch the current usage, and cause ``update`` to be called."""
         self._kind = kind
         self._source = source
         self._measure = measure
@@ -131,7 +139,7 @@ class StoreBudget:
     def __init__(
         self, measure: Callable[[float], Awaitable[None]], clock: Callable[[], float], incidents: IncidentLog
     ) -> None:
-        """``measure`` takes a timeout, and leads to a call of ``update``."""
+        """``measure(timeout_s)`` must fetch the store's usage, and cause ``update`` to be called with it."""
         self.usage = StoreUsage()
         self.configured_bytes: int | None = None
         self._jobs: BudgetedJobs | None = None
@@ -238,6 +246,7 @@ class StoreBudget:
         if not size or is_job_work():
             return nullcontext("")
         size += KEY_BYTES
+        # The measurement is outdated once this node has written 1/32 of the limit since. A limit of 0 is unknown.
         is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR
         if is_outdated and self._is_etcd:
             await asyncio.sleep(min(ETCD_FLUSH_S, timeout_s / 4))

@@ -1,4 +1,9 @@
-"""The writes that a node's agents have seen at the level CAUSAL, and how that history reaches other nodes."""
+"""The writes that a node's agents have seen at the level CAUSAL, and how that history reaches other nodes.
+
+The history has a version vector for each shard. ``{3: {"a": 7}}`` means that the writes of the replica "a" to shard 3
+have been seen up to its counter 7. A CAUSAL read of that shard waits until the local copy has them. The history that is
+stored with a value is called the value's *causes*.
+"""
 
 from __future__ import annotations
 
@@ -104,8 +109,8 @@ class CausalPast:
 class CausalAnnouncer:
     """Exchanges the causal history with other nodes.
 
-    A new link begins with the whole history. Later changes become the link's preamble, so they are sent only when a
-    message follows. A write therefore costs nothing on idle links, and many writes share one announcement.
+    A new link begins with the whole history. Later changes become the link's *preamble*: data that the link sends only
+    just before its next message. A write therefore costs nothing on idle links, and many writes share one announcement.
     """
 
     def __init__(self, past: CausalPast, channel: Channel, links: LinkTable, access_check: WeakAccessCheck) -> None:
@@ -150,7 +155,8 @@ class CausalAnnouncer:
 
 # The causal history in a value's head has at most this size, because its length field has 16 bits.
 CAUSES_BYTES: Final = 60_000
-MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES  # No real history can be compressed that well.
+# This limits an archive's size after decompression. No real history compresses by a factor of 64.
+MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES
 # One byte of each frame names the channel's service.
 PART_BYTES: Final = FRAME_BYTES - 1
 

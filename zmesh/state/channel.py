@@ -4,6 +4,9 @@ An urgent message is sent at once, even beyond the link's credit: it is small, a
 are sent in order, when the link has room. While the path is congested, larger urgent messages are queued too, so that a
 burst of writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the
 Raft log. The causal history is always sent at once.
+
+A *stream* is a numbered queue of messages to one node, such as the changes for one watch. A link's *credit* is how much
+the receiver currently allows it to send.
 """
 
 from __future__ import annotations

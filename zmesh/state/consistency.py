@@ -1,4 +1,11 @@
-"""How each consistency level reads, writes and deletes its values. docs/reference/state.md has the details."""
+"""How each consistency level reads, writes and deletes its values. docs/reference/state.md has the details.
+
+STRONG uses the Raft store. EVENTUAL, CAUSAL and QUORUM use the weak store, whose keys are divided into *shards*. These
+three levels all work on the node's own copy of a shard, and differ in what they wait for.
+
+A *dot* identifies one write, by its writer and a counter. An *epoch* numbers the agreed placement of shards on
+replicas. A *ticket* is the number that matches the answers of replicas to a request.
+"""
 
 from __future__ import annotations
 
@@ -154,6 +161,7 @@ class Causal(Eventual):
         return WHOLE_SHARD
 
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
+        """Return the copy of the key's shard once it has the writes in the causal history, except the lost ones."""
         use, shard = await self._copy(key, timeout_s)
         seen = self._past.vectors.get(use.number, {})
         if missing := missing_writes(use.number, shard, seen):
@@ -177,16 +185,23 @@ class Causal(Eventual):
 
 
 def _writes_of(states: Iterable[DistributedState], shard: Shard) -> dict[str, int]:
-    """The values' clocks, limited to writes that exist. A program may have raised one, and reads would wait forever."""
+    """Join the values' vector clocks, and cap each counter at the last write that the copy knows.
+
+    A program may have increased a counter by hand. Reads would wait forever for that write, which does not exist.
+    """
     return {name: min(counter, shard.context.last_of(name)) for name, counter in joined_clocks(states).items()}
 
 
 def _writes_in(shard: Shard, key: str) -> dict[str, int]:
-    """All writes that the copy has without a gap, since a removal leaves no item, and those of the key's writers."""
+    """Return the version vector that an access to a CRDT adds to the causal history.
+
+    It includes the copy's whole vector, because a removal leaves no item that would name its writer. For the writers of
+    the key's items, it also includes writes that have arrived out of order.
+    """
     items = shard.items(key)  # This also gives a counter's buffered additions their dot.
     context = shard.context
-    early = {dot.replica_id: context.last_of(dot.replica_id) for dot in items} if context.cloud else {}
-    return context.vector | early
+    out_of_order = {dot.replica_id: context.last_of(dot.replica_id) for dot in items} if context.cloud else {}
+    return context.vector | out_of_order
 
 
 class CausalCrdt(LocalCrdt):
@@ -272,6 +287,7 @@ class Quorum(Eventual):
                 # The value is read before the write-back, because later writes on this node may not be on others yet.
                 return self._versioned.get(shard, key)
             finally:
+                # Write the merged value back if this node's disk, or any replica that answered, has other items.
                 dots = shard.items(key).keys()
                 answered_dots = [answer.dots for answer in answers]
                 if shard.committed_items(key).keys() != dots or any(found != dots for found in answered_dots):
@@ -385,12 +401,16 @@ class Quorum(Eventual):
                 raise self._no_majority(number)
 
     def _check_outage(self, number: int, queued_at: float) -> None:
+        """Raise ``MinorityPartition`` if the shard had an outage during an operation's wait, and no success since."""
         outage = self._outages.get(number)
         if outage is not None and outage.noticed_at > max(queued_at, self._succeeded_at[number]):
             raise MinorityPartition(outage.reason)
 
     def _record_outage(self, number: int, reason: str) -> None:
-        """Let the operations fail that wait for the same replicas, unless those replicas complete other operations."""
+        """Record a failure for all shards with the same replicas, so that their queued operations fail at once.
+
+        Nothing is recorded if an operation on one of those shards has succeeded within ``GONE_S``.
+        """
         replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
         affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
         now = self._clock()
@@ -403,6 +423,7 @@ class Quorum(Eventual):
 
     @asynccontextmanager
     async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
+        """Limit the duration of the block, and turn a timeout into a ``MinorityPartition`` that names the cause."""
         is_default = isinstance(timeout_s, DefaultTimeout)
         try:
             async with sliding_timeout(self._queue.countdown(timeout_s)) if is_default else asyncio.timeout(timeout_s):

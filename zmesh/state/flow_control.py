@@ -65,7 +65,11 @@ class ByteWindow:
 
 
 def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, message: StrongMessage) -> None:
-    """Answer a request as its ``flow`` allows. Large results for which the link has no room are deferred."""
+    """Send a reply, adapted to ``flow``, the flow control option of the client's request.
+
+    With ``ASKS_PROGRESS``, the reply says so if a large transfer is under way. With ``MAY_DEFER``, each large result
+    for which the link has no room is replaced by ``DEFERRED`` and its size, and the client asks for it again later.
+    """
     if isinstance(message, CommandResults) and flow == ASKS_PROGRESS and channel.is_transferring:
         message = CommandResults(message.ticket, [TRANSFERRING])
     elif isinstance(message, CommandResults) and flow == MAY_DEFER and max(map(len, message.results)) > LARGE_BYTES:
@@ -102,7 +106,9 @@ class WatchSender:
         self._is_confirmed = True
 
     def _send_large(self, message: KeyEvents) -> None:
-        if not self._is_confirmed:  # Without a quick answer, the client would ask another member for the same changes.
+        # Confirm a new watch at once with an empty message. Without a quick answer, the client would ask another member
+        # of the Raft group for the same changes.
+        if not self._is_confirmed:
             self._reply(KeyEvents(message.watch, 0, []))
         room = WATCH_WINDOW_BYTES - self._channel.queued_bytes(self._node_id)
         revision = 0

@@ -1,8 +1,12 @@
 """Writes and deletes values that are too large for one key of a ``StrongStore``. ``StrongStore.load`` reads them.
 
-A write stores a *manifest*, then each chunk in a transaction of its own, and finally a reference under the value's key.
-Chunks never change, so the value appears atomically. They exist only while their manifest does, so ``collect_chunks``
-finds those without a reference, whoever has crashed or has deleted the key.
+Such a value is split into *chunks*, each under a key of its own. A write has three steps. First, it stores a
+*manifest*: a small key that records when the upload began, and which chunks it has. Second, it stores each chunk in a
+separate transaction. Third, it stores a *reference* to the chunks under the value's own key. Chunks never change, so
+the value appears atomically in that last step. ``protocol/chunks.py`` has the layout of the keys.
+
+Chunks exist only while their manifest does. So ``collect_chunks`` can find all unused chunks by listing the manifests,
+whether a writer has crashed or the value has been deleted.
 """
 
 from __future__ import annotations
@@ -28,8 +32,9 @@ ABANDONED_AFTER_S: Final = 900
 # Deleting an upload may delay an error or a cancellation by this long.
 DISCARD_TIMEOUT_S: Final = 1.0
 MANIFESTS_PER_READ: Final = 100
-# A manifest begins with the time of its upload. It has this version until the reference is stored.
+# A manifest's key has this version during the upload. The final transaction rewrites it, which raises the version.
 UNCOMMITTED: Final = 1
+# A manifest's value is the upload's start time in ms, in this many bytes, followed by the reference.
 TIME_BYTES: Final = 8
 
 
@@ -64,6 +69,7 @@ class ChunkWriter:
         return self._upload(txn, large, timeout_s) if large else self._store.transact(txn, timeout_s)
 
     async def _upload(self, txn: Txn, large: list[Put], timeout_s: float) -> TxnDone:
+        """Store the manifests and chunks of the ``large`` writes, and then run ``txn`` with references to them."""
         while True:
             uploads = [self._uploads.get(write) or _new_upload(write) for write in large]
             manifests = tuple(upload.manifest for upload in uploads if upload.write not in self._uploads)
@@ -81,7 +87,8 @@ class ChunkWriter:
                     self._uploads.pop(upload.write, None)
             if done.succeeded:
                 return replace(done, answers=done.answers[: len(txn.then)])
-            # Unless an upload was collected as abandoned, a condition of the caller has failed.
+            # If all uploads still exist, one of the caller's own conditions has failed. Otherwise, ``collect_chunks``
+            # has deleted an upload as abandoned, and the loop starts that upload again.
             if all(write in self._uploads for write in large):
                 return done
 
@@ -119,6 +126,7 @@ def _new_upload(write: Put) -> _Upload:
 
 
 def _deletion(key: str, reference: ChunkReference, manifest_version: int) -> Txn:
+    """Return a transaction that deletes a manifest and its chunks, if the manifest still has this version."""
     manifest_key = reference.manifest_key(key)
     is_unchanged = Compare(manifest_key, CompareTarget.VERSION, Relation.EQUAL, manifest_version)
     return Txn((is_unchanged,), tuple(map(Delete, (manifest_key, *reference.chunk_keys(key)))))
@@ -127,7 +135,8 @@ def _deletion(key: str, reference: ChunkReference, manifest_version: int) -> Txn
 async def collect_chunks(store: StrongStore, prefix: str) -> set[str]:
     """Delete the unused chunks of the keys with a prefix, without reading any. Returns the keys that still have some.
 
-    A key followed by a space selects that key. Any node may do this at any time. Raises the store's errors.
+    To select exactly one key, pass that key followed by a space as ``prefix``. Any node may call this function at any
+    time. Raises the store's errors.
     """
     wall_ms, _ = message_sources.get()
     root = manifests_of(prefix)

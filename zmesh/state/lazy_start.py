@@ -17,7 +17,8 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.state.channel import Channel
 
-# A node that runs for longer than this must follow the voters, to know later whether it is in a minority.
+# Shared state starts after this delay even if it is unused. A node that keeps running must track the Raft voters, so
+# that it can tell later whether it is in a minority partition.
 DELAY_S: Final = 1.0
 
 
@@ -31,7 +32,7 @@ class LazyStart:
     """Calls ``begin`` when a peer sends a record of shared state, or after ``DELAY_S``."""
 
     def __init__(self, plane: DataPlane, begin: Callable[[], Channel]) -> None:
-        """``begin`` starts the stores unless they run, and returns their channel, which takes all further records."""
+        """``begin`` starts the stores if necessary, and returns their channel, which handles all further records."""
         self._begin = begin
         plane.dispatcher.register(self._receive, Kind.STATE)
         self._dispatcher = plane.dispatcher

@@ -1,4 +1,11 @@
-"""Gives up CAUSAL writes that were announced, and then lost with their writer (docs/design/10-shared-state.md)."""
+"""Gives up CAUSAL writes that were announced, and then lost with their writer (docs/design/10-shared-state.md).
+
+A CAUSAL read waits for every write in the node's causal history. A writer can announce a write and then crash before
+any replica has stored it, and such reads would then fail forever. To *give up* a write means to record that nobody
+should wait for it any more.
+
+A write is identified by its *dot*: the writer's replica id and a counter. ``number`` is always a shard's number.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +35,15 @@ from zmesh.state.weak.usage import WHOLE_SHARD
 
 # While a write may be missing, the shards are checked at this interval.
 CHECK_S: Final = 0.5
-OVERDUE_S: Final = 4.0  # A write that is missing for so long is a problem, just before the first read times out.
+# A write that is missing for this long is reported as an incident, just before the first read would time out.
+OVERDUE_S: Final = 4.0
 # A writer without a disk has this long to return before its missing writes are given up.
 LOST_WRITE_S: Final = 30.0
 MAX_SKIPPED: Final = MAX_SUM // 2  # A writer that skipped beyond this counter could run out of dots.
 
 
 class LossRecord(NamedTuple):
-    """Says that nobody waits for a writer's counters above ``survived``, up to and including ``last``."""
+    """The range of one writer's counters that was given up. With ``last=9, survived=6``, writes 7 to 9 are lost."""
 
     last: Count = 0
     survived: Count = 0
@@ -81,6 +89,7 @@ def skip_lost_dots(number: int, shard: Shard) -> None:
 
 
 def _skip_to(shard: Shard, counter: int) -> None:
+    """Advance this node's own counter to ``counter``, and mark the skipped dots as seen."""
     if shard.last_counter < counter <= MAX_SKIPPED:
         skipped = CausalContext(cloud={shard.replica_id: [(shard.last_counter + 1, counter)]})
         shard.continue_as(Dot(shard.replica_id, counter))
@@ -213,6 +222,7 @@ class LostWrites:
     # -- deciding that a write is lost ---------------------------------------------------------------------------------
 
     async def _resolve(self, number: int, late: list[Dot]) -> None:
+        """Give up the late writes that this node may decide about, unless a node that is up still has them."""
         store = self._store
         self._remind(number, late)
         lost = [dot for dot in late if self._may_give_up(number, dot.replica_id)]
@@ -261,6 +271,10 @@ class LostWrites:
         return not machine.is_ephemeral and not self._absent_replicas(number)
 
     def _is_writer_gone(self, number: int, replica_id: str) -> bool:
+        """Whether a write can no longer be expected from its writer.
+
+        A member with a disk may always return with the write, unless it was expelled. Others get ``LOST_WRITE_S``.
+        """
         now = self._clock()
         writer = writer_of(replica_id)
         node = self._members.get(writer)
@@ -297,6 +311,7 @@ class LostWrites:
         return [node for node in chain(*groups) if node in absent]
 
     def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
+        """Record a writer's missing writes up to ``dot`` as lost, wake the waiting reads, and report the loss."""
         store = self._store
         last = max(_last_missing(shard, dot), _loss_of(number, shard, dot.replica_id).last)
         record = LossRecord(last, shard.context.vector.get(dot.replica_id, 0))

@@ -1,4 +1,8 @@
-"""``StatePacer`` lets the event loop run during a loop of reads and writes that never have to wait."""
+"""``StatePacer`` lets the event loop run during a loop of reads and writes that never have to wait.
+
+Without it, ``while True: await counter.add()`` would block the event loop forever. A *turn* is the time for which one
+task holds the event loop, and a *run* is a series of only reads or only writes within a turn.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class _Turn:
     __slots__ = ("began_at", "is_writing", "loop_start", "run_began_at", "run_length", "targets", "task_id")
 
     def __init__(self, task_id: int, now: float, is_writing: bool) -> None:
-        # A reference to a handler's task would prevent the reuse of that task.
+        # Only the task's id is kept, because a reference to a handler's task would prevent the reuse of that task.
         self.task_id = task_id
         self.began_at = now
         self.begin_run(now, is_writing)
@@ -68,7 +72,8 @@ class StatePacer:
         self._committer = committer
         self._thread = thread
         self._turn: _Turn | None = None
-        # Repeating this write needs no bookkeeping until that time. Otherwise a counter would be half as fast.
+        # Until ``_repeat_until``, further writes to this target skip all bookkeeping. Without that shortcut, a loop
+        # that adds to a counter would be half as fast.
         self._repeated_write: Target | None = None
         self._repeat_until = 0.0
         # A loop that writes only one value yields after the write, so that other nodes are not one value behind.
@@ -87,15 +92,18 @@ class StatePacer:
             turn = _Turn(task_id, now, is_write)
             self._begin_turn(turn)
         is_due = False
+        # A new run begins. Yielding is safe before a run of reads, but not between reads and the following writes.
         if is_write != turn.is_writing:
             is_due = not is_write and now - turn.began_at >= YIELD_AFTER_S
             turn.begin_run(now, is_write)
         turn.run_length += 1
+        # The first target that occurs twice probably marks the start of the program's loop body.
         if target not in turn.targets:
             turn.targets.add(target)
         elif turn.loop_start is None:
             turn.loop_start = target
         run_s = now - turn.run_began_at
+        # A long run yields at the start of its loop body. After ``LONG_RUN_S``, it may yield anywhere.
         if run_s >= YIELD_AFTER_S:
             is_due = target == turn.loop_start or (run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN)
         elif is_write and turn.loop_start is not None:
@@ -139,6 +147,7 @@ def _is_short_handler(turn: _Turn, now: float) -> bool:
 
     Successive handlers may share a task, so only a context variable can tell one long handler from many short ones.
     """
+    # This context variable is set only within a message handler.
     if OVERDRAWN.get() is None:
         return False
     due_turn, due_at = _HANDLER_DUE.get() or (None, now)

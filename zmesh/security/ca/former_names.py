@@ -23,7 +23,11 @@ HASHES: Final = 4
 
 
 class _Filters(StoredRecord):
-    """Two generations, so that each name stays for at least the life of a certificate."""
+    """The content of the file: two generations of the Bloom filter.
+
+    Names cannot be deleted from a Bloom filter, so whole filters are dropped instead. Once ``current`` is older than a
+    certificate's lifetime, it replaces ``previous``. Each name therefore stays for at least that lifetime.
+    """
 
     file_kind = "former names"
 
@@ -35,7 +39,8 @@ class _Filters(StoredRecord):
 class FormerNames:
     """Reads and updates the filters.
 
-    The methods block, and raise ``KeystoreError``. Call ``add`` in a transaction of the ledger.
+    The methods block, and raise ``KeystoreError``. Call ``add`` within ``AuthorityStore.transaction``, whose lock also
+    protects this file.
     """
 
     def __init__(self, directory: Path) -> None:

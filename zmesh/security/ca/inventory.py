@@ -1,7 +1,11 @@
 """The inventory: the machines that were admitted and not forgotten, and the invitations, as one machine knows them.
 
-It combines the file of the inventory with the authority's ledger, the certificates of known members, and the rulings.
-So a directory of an earlier version, which lacks that file, shows what it has.
+No single file has the whole inventory. ``Inventory`` merges four sources: the inventory file, the *ledger* (this
+machine's record of what it has issued as a CA), the certificates of known members, and the *rulings* (the CAs' signed
+decisions). A directory from an earlier version has no inventory file, and is listed from the other three.
+
+A *forgotten* machine is removed from the inventory, and its name is *released* for other machines to use. A *revoked*
+machine stays listed. An entry's ``holder`` is the hash of the machine's public keys.
 """
 
 from __future__ import annotations
@@ -36,7 +40,8 @@ from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 
 # This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh inventory 1\0"
-# This stands for the root CA's name, which no ruling contains until that CA has given a delegation.
+# This placeholder is shown if the root CA's name is unknown. No ruling has that name until the root CA has delegated
+# its authority to another machine.
 FOUNDER: Final = "the machine that founded the mesh"
 # A page of this size still fits into one record, together with its signature and certificate.
 PAGE_BYTES: Final = 12_000
@@ -162,7 +167,7 @@ class Inventory:
 
     @cached_property
     def _former_holders(self) -> set[str]:
-        """Machines whose invitations are void, if they have made any."""
+        """The machines that a ruling names and that are not CAs now. Any invitations that they created are void."""
         rulings = self.rulings.in_force()
         holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
         return {each.name for each in rulings if each.name} - holders - set(self.own if self._has_root_key else ())
@@ -181,15 +186,15 @@ class Inventory:
         return is_released and not is_revoked(entry, self.rulings)
 
     def _all_records(self, now_ms: int) -> InventoryRecords:
-        first = next(iter(self.own), "")
+        main_name = next(iter(self.own), "")
         # Read in the opposite order to ``prune``. Otherwise, a machine could appear only in the ledger, and would look
         # permanent.
         stored = self._file.read()
         issued = self._ledger.read().entries()
-        invitations = tuple(replace(each, by=first) for each in issued.invitations)
-        met = self._entries_of(self.rulings.members())
-        own = [replace(each, home=first) if each.name != first else each for each in self._entries_of(self.own)]
-        return combined((stored, InventoryRecords((*issued.machines, *met, *own), invitations)), now_ms)
+        invitations = tuple(replace(each, by=main_name) for each in issued.invitations)
+        members = self._entries_of(self.rulings.members())
+        own = [replace(each, home=main_name) if each.name != main_name else each for each in self._entries_of(self.own)]
+        return combined((stored, InventoryRecords((*issued.machines, *members, *own), invitations)), now_ms)
 
     def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int, slack_ms: int = 0) -> None:
         """Store that nodes were heard. Each has its name, its certificate, its software and the time.
@@ -230,6 +235,7 @@ class Inventory:
         self._file.remove({(each.name, each.holder) for each in forgotten})
 
     def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
+        """Yield an entry for the machine of each node. Invalid certificates are skipped."""
         for member in certificates.items():
             with suppress(CertificateRefused):
                 name, chain = machine_certificate(member)
@@ -240,7 +246,10 @@ class Inventory:
     # -- for people ----------------------------------------------------------------------------------------------------
 
     def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
-        """The machines and the invitations. Warnings take the time to read the policy."""
+        """The machines and the invitations. Warnings take the time to read the policy.
+
+        Pass ``warns=False`` to omit the warnings about roles, so that the policy need not be parsed.
+        """
         records = self._records(now_ms)
         changes = self.rulings.role_changes()
         machines = [self._machine(entry, changes) for entry in records.machines]
@@ -256,7 +265,10 @@ class Inventory:
         return InventoryListing(tuple(sorted(machines, key=lambda each: each.name)), invitations)
 
     def alone(self, now_ms: int, why: str) -> InventoryListing:
-        """The listing of a machine that cannot ask the other holders of the authority, for this reason."""
+        """The listing of a machine that cannot ask the other holders of the authority, for this reason.
+
+        The other CAs are reported as unreached, with ``why`` as the explanation.
+        """
         listing = self.listing(now_ms)
         holders = [
             each.name
@@ -268,7 +280,11 @@ class Inventory:
         return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
 
     def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
-        """The reach of a decision that was only stored on this machine, for this reason."""
+        """The reach of a decision that was only stored on this machine, for this reason.
+
+        Each other machine for which ``concerns(name)`` is true is reported as unreached, with ``why`` as the
+        explanation.
+        """
         names: dict[str, None] = {}
         # The decision is already stored, so damaged files must not fail it. The members serve as a fallback if the full
         # listing cannot be read.
@@ -283,12 +299,14 @@ class Inventory:
         return role_warnings(roles, named_roles(self.rulings)) if roles else ()
 
     def _machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
+        """Build the public description of a machine from its entry, its certificate and the rulings about it."""
         names = KeyNames(entry.holder, entry.holder)
         roles = changes.given.get(entry.holder)
         fingerprint = ""
         issuer = ""
         is_revoked = False
-        with suppress(CertificateRefused):  # the ledger has no certificates
+        # An entry that comes only from the ledger has no certificate, and keeps the defaults above.
+        with suppress(CertificateRefused):
             _, verified, keys = prove(entry.certificate, *self.rulings.mesh)
             names = keys.public_keys[0]
             fingerprint = verified.fingerprint
@@ -325,7 +343,7 @@ class Inventory:
                 yield Machine(name=ruling.name, fingerprint=key, is_revoked=True)
 
     def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
-        """An invitation as people see it. ``users`` have joined with it."""
+        """Build the public description of an invitation. ``users`` are the machines that have joined with it."""
         is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(each, self.rulings) for each in users)
         is_withdrawn = is_withdrawn or entry.by in self._former_holders
         return InvitationStatus(
@@ -406,7 +424,8 @@ def is_revoked(entry: MachineEntry, rulings: Rulings) -> bool:
 def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> bool:
     """Whether an invitation of this machine must be refused.
 
-    A machine that has revoked one of its users may not have known that, and so may not have withdrawn it.
+    An invitation also counts as withdrawn if a machine that joined with it was revoked. The revoking CA may not have
+    known which invitation that machine used, and then has signed no withdrawal.
     """
     users = users_by_label(records).get(label, [])
     return rulings.is_withdrawn(label) or any(is_revoked(user, rulings) for user in users)

@@ -1,4 +1,8 @@
-"""``NameReuse``: gives a new machine the name of one that was forgotten, or of an ephemeral one that has gone."""
+"""``NameReuse``: gives a new machine the name of one that was forgotten, or of an ephemeral one that has gone.
+
+A *release* is a ruling that cancels the earlier certificates for a name (``NameRelease``). ``holder`` is the hash of a
+machine's public keys.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +25,21 @@ class NameReuse(NameRules):
     def __init__(
         self, authority: Authority, rulings: Rulings, own: str, has_departed: Callable[[str, bytes], bool]
     ) -> None:
-        """``has_departed(name, holder)``: these keys belong to an ephemeral machine that has run, and is gone."""
+        """``own`` is this machine's name.
+
+        ``has_departed(name, holder)`` returns whether the keys with the hash ``holder`` belong to an ephemeral machine
+        that has run, and is now gone.
+        """
         self._authority = authority
         self._rulings = rulings
         self._own = own
         self._has_departed = has_departed
 
     def is_vacant(self, name: str, holder: bytes) -> bool:
+        """Whether ``holder``, the recorded owner of the name, has departed or has lost the name by a release."""
         if self._has_departed(name, holder):
             return True
+        # An issue time of 0 matches a release of any date. If there is none, the inventory need not be read.
         if self._rulings.release_of(name, holder, 0) is None:
             return False
         entries = self._authority.inventory_records().machines
@@ -40,11 +50,13 @@ class NameReuse(NameRules):
         return named_machines(self._rulings)
 
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
+        """Prepare to give the name to ``holder``: sign a release if another machine may have a certificate for it."""
         # An earlier release is replaced too: its time may be ahead of this clock, and would cancel the new certificate.
         if self._authority.was_ephemeral(name, holder) or self._rulings.release_of(name, holder, 0) is not None:
             entries = self._authority.inventory_records().machines
             latest_ms = max((each.issued_ms for each in entries if each.name == name), default=0)
-            # With rulings of its own, so that the node finds the new one in the file and announces it.
+            # Sign through a separate ``Rulings`` object. The node's own object then sees the release as new when it
+            # rereads the file, and the node announces the release to its peers.
             administration = Administration(self._authority, self._rulings.reopened(), [self._own])
             try:
                 administration.release_name(name, holder, max(now_ms, latest_ms + 1))

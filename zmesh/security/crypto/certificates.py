@@ -1,5 +1,8 @@
 """Encodes, signs and verifies certificates (docs/spec/04-trust.md).
 
+A certificate binds a node's name to its public keys. Nodes present a *chain*: their own certificate (the *leaf*),
+followed by the certificates of its issuers. The last one is signed by the mesh's root CA.
+
 An ``Identity`` is a node's own keys and certificate. ``Verifier`` checks the certificates of others.
 ``StatementSigner`` and ``BroadcastSigner`` sign what other nodes pass on, and check what members have signed.
 Certificates are issued in ``security/ca/authority.py``.
@@ -331,6 +334,7 @@ def prove(
     keys = CertifiedKeys(
         names=tuple(certificate.name for certificate in certificates),
         public_keys=public_keys,
+        # The last node acts as a delegated CA if it has certified a machine, whose name has no slash.
         is_by_delegation=len(certificates) > 1 and "/" not in certificates[-2].name,
         issued_ms=certificates[machine_index(leaf.name)].not_before_ms,
     )

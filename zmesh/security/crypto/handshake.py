@@ -40,7 +40,7 @@ class DiallerProof(HoldsSecrets):
     """The dialler's side of the handshake."""
 
     def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], listener_key: bytes) -> None:
-        """``protocol`` names the protocol and its version. All keys are Z85."""
+        """``protocol`` names the protocol and its version. ``keys`` is ``(public, secret)``. All keys are in Z85."""
         self._public_key, self._secret_key = keys
         self._listener_key = listener_key
         new_public, self._new_secret = _new_keys()
@@ -49,14 +49,16 @@ class DiallerProof(HoldsSecrets):
 
     def answer(self, packet: bytes, binding: bytes) -> bytes:
         """The packet that proves this node's identity. Raises ``ValueError`` if the listener is another node."""
-        listener_new = packet[:KEY_BYTES]
-        transcript = self._transcript + listener_new + binding
+        listener_new_key = packet[:KEY_BYTES]
+        transcript = self._transcript + listener_new_key + binding
         if not hmac.compare_digest(
             packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
         ):
             raise ValueError("the process listening at that address does not have the node's key")
         public = z85_decode(self._public_key)
-        return public + _proof(shared_key(self._secret_key, z85_encode(listener_new)), _DIALLER, transcript + public)
+        return public + _proof(
+            shared_key(self._secret_key, z85_encode(listener_new_key)), _DIALLER, transcript + public
+        )
 
 
 class ListenerProof(HoldsSecrets):

@@ -1,5 +1,7 @@
 """Pairing: a short code, typed once, admits a machine to a mesh (docs/spec/04-trust.md).
 
+The *guest* is the machine that wants to join, and the *host* is the member that admits it.
+
 The guest shows the code, and a user types it on the host. SPAKE2 derives a strong key from it. A listener learns
 nothing, and an impostor has a single guess for each code. The host sends a join string that is encrypted with this key,
 and the guest enrols with it like any other machine.
@@ -97,6 +99,7 @@ class PairingHost(HoldsSecrets):
 
 
 def _finish(exchange: Any, message: bytes) -> bytes:
+    """Complete SPAKE2 with the other side's message, and return the shared key. Raises ``InvitationError``."""
     from spake2 import SPAKEError  # see ``PairingGuest``
     from spake2.ed25519_basic import NotOnCurve  # see ``PairingGuest``
 

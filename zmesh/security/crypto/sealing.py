@@ -29,10 +29,11 @@ from zmesh.security.crypto.keys import z85_decode
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
 
 MAGIC: Final = b"\0zmesh sealed 1\0"
-# part of what is signed, so that a signature for another purpose is not valid here
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 SIGNED_CONTEXT: Final = b"zmesh seal 1\0"
 SIGNATURE_BYTES: Final = 64
-MAX_READERS: Final = 1000  # some 90 bytes and 75 us each
+# Each reader adds about 90 bytes to the sealed data, and 75 us to the time for sealing.
+MAX_READERS: Final = 1000
 
 
 @exported_from("zmesh.security")
@@ -97,7 +98,7 @@ class Sealer:
         self.now_ms = now_ms
 
     def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
-        """Encrypt data for these nodes. This one can read it later only if it is one of them.
+        """Encrypt data for the nodes named in ``readers``. The local node can decrypt it only if it is listed too.
 
         Raises ``UsageError`` for a node whose key is not known, or was revoked.
         """
@@ -198,7 +199,10 @@ class Sealer:
             raise Refused("the data was encrypted in another mesh, or was modified") from None
 
     def _members_key(self) -> bytes:
-        """The first half encrypts, and the second half derives nonces. Stored data depends on this formula."""
+        """Derive the 64 bytes that all members share. Stored data depends on this formula, so it must not change.
+
+        The first half is the encryption key, and the second half is the key for deriving nonces.
+        """
         return hashlib.blake2b(self._identity().gate_secret, person=b"zmesh members 1").digest()
 
     def _checked(self, sealed: bytes) -> _Envelope:

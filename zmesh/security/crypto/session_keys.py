@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 SESSION_MAGIC: Final = b"\0zmesh sealed 2\0"
-# A key is sealed for its messages' purpose, with this prefix.
+# The purpose of a sealed session key is this prefix, followed by the purpose of the messages that it encrypts.
 KEY_PURPOSE: Final = "session key for "
 LENGTH_BYTES: Final = 2
 KEY_START: Final = len(SESSION_MAGIC) + LENGTH_BYTES
@@ -87,7 +87,10 @@ class SessionKeyCache:
         self._ciphers: dict[tuple[str, str, bytes], ChaCha20Poly1305] = {}  # least recently used first
 
     def open(self, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
-        """Decrypt payloads of either format that came from the node ``sender``. Raises ``Refused``."""
+        """Decrypt payloads that came from the node ``sender``. Raises ``Refused``.
+
+        Each payload may come from ``SessionKey.seal``, or directly from ``Sealer.seal``.
+        """
         from cryptography.exceptions import InvalidTag
 
         opened = []
@@ -95,6 +98,7 @@ class SessionKeyCache:
         digest = b""
         cipher = None
         for payload in payloads:
+            # Consecutive payloads usually have the same header, and then reuse the previous cipher.
             if cipher is None or not payload.startswith(header):
                 if not payload.startswith(SESSION_MAGIC):
                     opened.append(self._sealer.open_from(sender, payload, purpose))

@@ -1,7 +1,8 @@
 """Certificates for TLS.
 
-The certificates that processes sign themselves do not prove an identity (``handshake.py`` does). Those of
-``WebAuthority`` are for browsers, ``curl`` and other programs outside of the mesh.
+There are two kinds. A ``TlsCertificate`` is self-signed, and only serves to encrypt a connection between nodes: the
+nodes prove their identities separately, with ``handshake.py``. ``WebAuthority`` issues the HTTPS certificates of
+gateways, which browsers, ``curl`` and other programs outside the mesh can verify.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class WebAuthority(HoldsSecrets):
                 f"{foreign!r:.80}: use another CA for that"
             )
         key = ec.generate_private_key(ec.SECP256R1())
-        # It has no common name, because OpenSSL would take that for another host.
+        # The subject has no common name, because OpenSSL would treat that as a further host name.
         subject = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "zmesh gateway")])
         certificate = (
             x509.CertificateBuilder(self._name, subject, key.public_key(), x509.random_serial_number())

@@ -1,4 +1,8 @@
-"""The difference between two policies, in sentences: who gains or loses which right, whatever the order of lines."""
+"""The difference between two policies, in sentences: who gains or loses which right, whatever the order of lines.
+
+A *party* is a section of a policy: a named set of machines, roles or agents. Each helper describes what one policy has
+and the other lacks. ``compare_policies`` calls each helper in both directions, to find losses and gains.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
 
 
 def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
-    """The grants of one policy that the other does not cover."""
+    """Yield a sentence with ``verb`` for each right that ``one`` grants and ``other`` does not fully grant."""
     granted: dict[str, dict[tuple[Act, str], None]] = {}
     for grant in one.grants:
         granted.setdefault(grant.party, {})[grant.act, grant.target] = None
@@ -41,12 +45,13 @@ def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
             yield f"{party} {verb} do everything"
             continue
         for act, target in lacking:
-            some = "all of " if act is not Act.SEND and other.grants_of(member, act, target) else ""
-            yield f"{party} {verb} {act}" + ("" if act is Act.ADMINISTER else f" {some}{target}")
+            # Say "all of" if the other policy grants a part of the pattern.
+            qualifier = "all of " if act is not Act.SEND and other.grants_of(member, act, target) else ""
+            yield f"{party} {verb} {act}" + ("" if act is Act.ADMINISTER else f" {qualifier}{target}")
 
 
 def _members(one: Policy, other: Policy, verb: str) -> Iterator[str]:
-    """The members of parties that only one policy lists."""
+    """Yield a sentence with ``verb`` for each member of a party that ``one`` lists and ``other`` does not."""
     for name, party in one.parties.items():
         known = set(_listed(other.parties.get(name, Party(name))))
         yield from (f"{member} {verb} {name}" for member in _listed(party) if member not in known)
@@ -59,7 +64,7 @@ def _listed(party: Party) -> Iterator[str]:
 
 
 def _requirements(one: Policy, other: Policy, verb: str) -> Iterator[str]:
-    """The settings of one policy that the other lacks."""
+    """Yield a sentence with ``verb`` for each sealing or audit requirement that ``one`` has and ``other`` lacks."""
     yield from (f"values of {name} {verb} be sealed" for name in _uncovered(one.sealed, other.sealed))
     yield from (f"messages to {name} {verb} be sealed" for name in _uncovered(one.sealed_groups, other.sealed_groups))
     if one.needs_audit and not other.needs_audit:

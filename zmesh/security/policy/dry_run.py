@@ -1,7 +1,11 @@
 """Dry runs: an observed policy is encoded as the last comment in the text of the policy in force.
 
-So nodes of every version enforce the same policy, and store and pass on both. The comment has the lines in which the
-observed policy differs (docs/spec/04-trust.md).
+In a dry run, nodes *observe* a new policy: they count where it would decide differently, but keep enforcing the old
+one. The CA signs both in one ``PolicyOrder``, which has only one text. A version without dry runs ignores the comment,
+so nodes of every version enforce the same policy, and store and pass on both (docs/spec/04-trust.md).
+
+The comment holds a compressed diff, which is a list of *pieces*. For example, ``[(0, 5), line, (6, 9)]`` stands for the
+nine lines of the enforced policy, with the sixth replaced by ``line``.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
 
 
 def split_text(text: bytes) -> tuple[bytes, bytes]:
-    """The inverse of ``join_texts``. A comment that cannot be decoded is only a comment."""
+    """Reverse ``join_texts``: return ``(in_force, observed)``. Without a valid comment, ``observed`` is empty."""
     in_force, mark, encoded = text.rpartition(MARK)
     if not mark:
         return text, b""
@@ -73,17 +77,18 @@ def join_texts(in_force: bytes, observed: bytes) -> bytes:
 def _pieces(in_force: bytes, observed: bytes) -> list[Piece]:
     """Express the observed policy as ranges of the enforced policy's lines, and the new lines between them."""
     lines = in_force.splitlines(keepends=True)
-    index_of = {line: at for at, line in reversed(list(enumerate(lines)))}
+    first_index_of = {line: at for at, line in reversed(list(enumerate(lines)))}
     pieces: list[Piece] = []
     for line in observed.splitlines(keepends=True):
         last = pieces[-1] if pieces else b""
+        # Extend the previous range if the enforced policy continues with the same line.
         if isinstance(last, tuple):
             start, end = last
             if end < len(lines) and lines[end] == line:
                 pieces[-1] = start, end + 1
                 continue
-        if line in index_of:
-            pieces.append((index_of[line], index_of[line] + 1))
+        if line in first_index_of:
+            pieces.append((first_index_of[line], first_index_of[line] + 1))
         else:
             pieces.append(line)
     return pieces

@@ -3,8 +3,11 @@
 Callers ask when messages arrive, and name the sender that the connection has authenticated. ``AccessControl`` looks up
 the node and its agents in the registry, and asks the policy. It caches its decisions until one of these changes.
 
-A second policy may be observed beside the one in force. It decides nothing: where it would decide otherwise, that is
-counted.
+A second policy may be *observed* beside the *enforced* one, as a dry run. The observed policy refuses nothing. The node
+only counts the requests that it would decide differently.
+
+``rules.py`` explains acts, targets and parties. An agent's *record* is its entry in the registry, with its
+capabilities. The record may arrive after the agent's first message, so some decisions have to wait.
 """
 
 from __future__ import annotations
@@ -142,12 +145,13 @@ class AccessControl:
 
     def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
-        # Stored messages outlast an ephemeral machine's certificate. They keep its roles, unless it is revoked.
+        # A stored message may outlast the certificate of the ephemeral machine that sent it. This callback returns the
+        # roles of such a certificate, which the message keeps unless the machine is revoked.
         self.former_roles_of = roles_of
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
         # These combinations of sending node, sending agent and local receiving agent are known to be allowed.
         self.admitted: dict[tuple[str, int, int], None] = {}
-        # Agents of this node that call for other processes. They are checked like those of another node.
+        # Guests are local agents that call on behalf of other processes. They are checked like agents of another node.
         self.guests: set[int] = set()
         self.enforced: Policy | None = None  # the policy in force
         self.observed: Policy | None = None
@@ -205,7 +209,7 @@ class AccessControl:
     def await_policy(self, known: Container[str]) -> None:
         """Admit no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
 
-        A node that has been away must not check the members that it meets against the policy that it had before.
+        A node that was offline may have an outdated policy, and must not use it to check the members that it now meets.
         """
         if self._while_reading is None:
             self._while_reading = known
@@ -222,7 +226,7 @@ class AccessControl:
         return self._while_reading is not None and node_id != self._own and node_id not in self._while_reading
 
     def rights_changed(self) -> None:
-        """Decide again about everything that is open, because a policy or the roles of a node have changed."""
+        """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
         self.mesh_changed()
         self._notify_suspension()
         for call in list(self.on_policy):
@@ -345,6 +349,7 @@ class AccessControl:
         return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
 
     def _is_anothers(self, node_id: str, agent_id: int) -> bool:
+        """Whether the registry lists the agent on a node other than ``node_id``."""
         return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
 
     def _knows(self, node_id: str, agent_id: int | None) -> bool:
@@ -440,7 +445,7 @@ class AccessControl:
         return policy is None or policy.find(self._actor(policy, self._own, agent_id), act, target) is not None
 
     def shows(self, key: str) -> bool:
-        """Whether a listing or a watch shows a key to this node. It is counted if the observed policy would hide it."""
+        """Whether a listing or a watch may show a key to this node. Counts a refusal by the observed policy."""
         return self.allows(Act.READ, key) and (self.observed is None or self.may_here(Act.READ, key))
 
     def check_sealed(self, key: str, value: bytes | None) -> None:
@@ -508,7 +513,10 @@ class AccessControl:
         return Act.SUBSCRIBE if is_queued else Act.WATCH
 
     def explain_ended(self, node_id: str, to_agent: int) -> str:
-        """Why a stream of an agent of this node has ended. Its requester knows the agent, so the line is named."""
+        """Explain why the policy has ended a stream from a local agent.
+
+        The requester already knows that the agent exists, so the message may name the missing line of the policy.
+        """
         act, target = self._what_is(to_agent)
         if act is Act.ASK and not self.allows(Act.OFFER, target):
             return self.explain(self._own, Act.OFFER, target)
@@ -547,7 +555,7 @@ class AccessControl:
         return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
 
     def count_replica_refusal(self) -> None:
-        """Count it if the observed policy would take the shared state from this node, which holds some for others."""
+        """Count a refusal if this node may store shared state for others, but the observed policy would forbid it."""
         if self.may_replicate_state(self._own):
             self._evaluate(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
 
@@ -556,13 +564,19 @@ class AccessControl:
         return Actor(node_id) if self.policy is None else self._actor(self.policy, node_id, None)
 
     def certified_actor(self, policy: Policy, node_id: str, certificate: bytes, *, is_former: bool = False) -> Actor:
-        """A node that need not be running, with each capability that it may offer."""
+        """Build an actor from a certificate alone, for a node that need not be running.
+
+        The node's agents are unknown, so the actor gets each capability that a party lists and the node may offer.
+        """
         capabilities = (name for party in policy.parties.values() for name in party.capabilities)
         roles = (self.former_roles_of if is_former else self._roles_of)(node_id, certificate)
         return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
 
     def may_offer(self, node_id: str, capability: str) -> bool:
-        """Whether the policy accepts a capability of that node's agents. Choosing among agents refuses nobody."""
+        """Whether the policy lets that node's agents offer a capability.
+
+        Skipping an agent during routing is not a refusal, so only a disagreement of the observed policy is counted.
+        """
         if self.policy is None:
             return True
         actor = Actor(*self._name_and_roles(node_id))
@@ -595,7 +609,10 @@ class AccessControl:
     # -- refusals ------------------------------------------------------------------------------------------------------
 
     def _decide(self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1) -> bool | None:
-        """Like ``_evaluate``, for an agent of another node. None if it is not allowed by what is known of it so far."""
+        """Like ``_evaluate``, for an agent whose record or certificate may not have arrived yet.
+
+        While either is missing, return None instead of refusing, because the missing data may still grant the right.
+        """
         if self._knows(node_id, agent_id):
             return self._evaluate(node_id, what, rule, count)
         if self.enforced is not None and not rule(self.enforced):
@@ -605,7 +622,7 @@ class AccessControl:
         return True
 
     def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
-        """Whether the policy in force allows something. It is counted unless both policies allow it."""
+        """Whether the enforced policy allows an act. Counts a refusal if either of the two policies forbids it."""
         is_allowed = self.enforced is None or bool(rule(self.enforced))
         would_be = is_allowed if self.observed is None else bool(rule(self.observed))
         if not (is_allowed and would_be):
@@ -613,6 +630,7 @@ class AccessControl:
         return is_allowed
 
     def _count(self, who: str, what: str, count: int, *, is_allowed: bool, would_be: bool) -> None:
+        """Count a refusal. ``is_allowed`` is the enforced policy's decision, and ``would_be`` the observed one's."""
         observed = ""
         if self.enforced is not None and is_allowed != would_be:
             observed = ALLOWS if would_be else REFUSES
@@ -759,7 +777,10 @@ def _machine_roles(node_id: str, certificate: bytes, changes: RoleChanges) -> tu
 
 
 class PausedWatches:
-    """Reports paused watches and memberships. Several with the same description are one problem."""
+    """Reports an incident while the policy forbids an existing watch or group membership, which is then paused.
+
+    Watches or memberships with the same description share one incident.
+    """
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents

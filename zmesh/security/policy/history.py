@@ -1,4 +1,8 @@
-"""The policies that were in force on this machine, as they were signed: ``HOME/MESH/policies/NUMBER.msgpack``."""
+"""The policies that were in force on this machine, as they were signed: ``HOME/MESH/policies/NUMBER.msgpack``.
+
+An *order* (``PolicyOrder``) is a policy's text with a number, signed by a CA. An order that only starts or ends a dry
+run leaves the enforced policy unchanged, and is not recorded.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,9 @@ class PolicyFile(StoredRecord):
 
 
 class PolicyHistory:
-    """The last ``MAX_VERSIONS`` orders that changed the policy in force. Blocks. Raises ``KeystoreError``.
+    """Keeps the last ``MAX_VERSIONS`` orders that changed the enforced policy.
 
-    Without a directory, they are only kept in memory.
+    The methods may block on the disk, and raise ``KeystoreError``. Without a directory, orders stay in memory.
     """
 
     def __init__(self, directory: Path | None) -> None:
@@ -38,7 +42,7 @@ class PolicyHistory:
         self._in_force = b""
 
     def record(self, policy: SignedPolicy) -> None:
-        """Remember an order that replaces the present one, until ``store``. It uses no disk."""
+        """Remember a new order in memory, if it changes the enforced policy. ``store`` writes it to the disk later."""
         before = self._in_force
         self._in_force, _ = texts_of(policy.order)
         if before != self._in_force:
@@ -63,7 +67,10 @@ class PolicyHistory:
         return sorted({*self._stored(), *list(self._unstored)})[-MAX_VERSIONS:]
 
     def signed(self, number: int) -> bytes:
-        """An order as it was signed; b"" if it is gone or damaged, since other machines may have it."""
+        """Return the signed bytes of an order, or b"" if its file is missing or damaged.
+
+        A lost file is not an error, because other machines may still have the order.
+        """
         unstored = self._unstored.get(number)
         if unstored is not None or self._directory is None:
             return unstored or b""

@@ -490,12 +490,18 @@ class _Reader:
     # -- undefined names -----------------------------------------------------------------------------------------------
 
     def _while_few_problems(self, items: Iterable[T]) -> Iterator[T]:
-        """End a check when it has found as many problems as are shown: the advice for each searches all names."""
+        """Yield items until the caller's loop has reported ``MAX_PROBLEMS`` problems.
+
+        Further problems would not be shown, and each is expensive, because its "did you mean" searches all names.
+        """
         enough = len(self.problems) + MAX_PROBLEMS
         return takewhile(lambda _: len(self.problems) < enough, items)
 
     def _check_names(self) -> None:
-        """Report rules that name an undefined section, need a capability that nobody offers, or trust one too much."""
+        """Report rules that name an undefined section, or need a capability that nobody may offer.
+
+        Also report ``may.offer`` and ``may.administer`` in a section that selects its members by capability.
+        """
         known = dict.fromkeys((*self._parties, EVERYONE))
         names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
         offered = PatternIndex(words_of(Act.OFFER, name) for name in names)
@@ -560,6 +566,7 @@ def _hint(key: str) -> str:
 
 
 def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str:
+    """Describe an unknown key, with ``hint`` or else a suggestion. ``before`` is a prefix for keys, such as "may."."""
     from difflib import get_close_matches  # only errors need it
 
     known = list(known)

@@ -203,7 +203,11 @@ class PatternIndex:
         return (number for number in self._candidates(wanted) if overlaps(self._patterns[number], wanted))
 
     def _candidates(self, wanted: Words) -> Iterable[int]:
-        """The patterns that fit the rarest word."""
+        """Return the numbers of the patterns that are worth comparing with ``wanted``.
+
+        Each literal word of ``wanted`` rules out the patterns that have neither that word nor a wildcard at its
+        position. This method uses the word that leaves the fewest patterns.
+        """
         best: tuple[Sequence[int], ...] = (range(len(self._patterns)),)
         # These patterns have ended with ``>`` at or before the current position, so they fit every later word.
         ended: list[Sequence[int]] = []
@@ -223,7 +227,7 @@ MAX_REMEMBERED: Final = 10_000
 
 
 class _Rights:
-    """Pickled policies of earlier releases have these in their caches, which are dropped."""
+    """A placeholder for unpickling policies of earlier releases, whose discarded caches refer to this class."""
 
 
 class Grants:
@@ -287,7 +291,7 @@ class Policy:
         self._index()
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        """A pickle has the indexes and caches of the version that wrote it."""
+        """Restore the public fields, and rebuild the indexes and caches, which may come from another version."""
         vars(self).update({name: value for name, value in state.items() if not name.startswith("_")})
         self._index()
 
@@ -411,6 +415,7 @@ class Policy:
         return [*(found[at] for at in sorted(found)), self.parties[EVERYONE]]
 
     def _rights_of(self, actor: Actor, act: Act) -> list[Grants]:
+        """Return the grants of ``act`` for each party that the actor belongs to. SUBSCRIBE also grants WATCH."""
         rights = self._rights.get((actor, act))
         if rights is None:
             acts = (act, Act.SUBSCRIBE) if act is Act.WATCH else (act,)

@@ -1,4 +1,9 @@
-"""Sentences about a policy, such as ``guests may not publish to control.>``: its examples, and questions about it."""
+"""Sentences about a policy, such as ``guests may not publish to control.>``: its examples, and questions about it.
+
+A sentence has the form ``WHO may [not] ACT TARGET``. A policy file lists sentences as examples, which work like unit
+tests, and ``zmesh policy explain`` takes one as a question. This module parses a sentence, evaluates it, and suggests
+the line that would allow a refused act. ``rules.py`` explains parties, actors and grants.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +88,7 @@ def parse_permission(text: str) -> PolicySentence:
 
 
 def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> PolicySentence:
-    """Errors quote what the user has ``typed``, and advise the ``form``."""
+    """Parse a full sentence. Error messages quote ``typed``, the user's own input, and give ``form`` as advice."""
     found = _SENTENCE.fullmatch(text.strip())
     if found is None:
         raise UsageError(f"cannot parse the statement {typed!r:.200}: {form}")
@@ -141,21 +146,24 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     actor = actor_named(sentence.who, policy) if actor is None else actor
     if (grant := policy.find(actor, sentence.act, sentence.target)) is not None:
         return PolicyAnswer(True, (grant,))
-    some = tuple(policy.grants_of(actor, sentence.act, sentence.target))
+    partial_grants = tuple(policy.grants_of(actor, sentence.act, sentence.target))
     # A party that may send to agents can also ask them for any of their capabilities.
-    sending = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
-    if sending:
-        offering = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
-        for grant in sending if offering else ():
-            reached = policy.parties[grant.target]
-            if reached.meets(Party("", capabilities=(sentence.target,))) or {reached} == offering:
+    send_grants = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
+    if send_grants:
+        offering_parties = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
+        for grant in send_grants if offering_parties else ():
+            receivers = policy.parties[grant.target]
+            # The grant suffices if its receivers include every agent with the capability. If they only overlap with a
+            # party that offers the capability, the grant allows a part of the sentence.
+            if receivers.meets(Party("", capabilities=(sentence.target,))) or {receivers} == offering_parties:
                 return PolicyAnswer(True, (grant,))
-            if any(map(reached.meets, offering)):
-                some += (grant,)
+            if any(map(receivers.meets, offering_parties)):
+                partial_grants += (grant,)
+    # Suggest the actor's first party that can take the line. One that selects by capability cannot get ``NODE_ACTS``.
     party = next(each for each in policy.parties_of(actor) if sentence.act not in NODE_ACTS or not each.capabilities)
     missing = f"{line_for(sentence.act, sentence.target)} in [{party.name}]"
     other = other_lines_for(policy, sentence.act, sentence.target)
-    return PolicyAnswer(False, some, f"{missing}, with {other}" if other else missing)
+    return PolicyAnswer(False, partial_grants, f"{missing}, with {other}" if other else missing)
 
 
 def line_for(act: Act, target: str) -> str:

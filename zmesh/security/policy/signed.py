@@ -1,4 +1,8 @@
-"""Signed policies. They are sent and stored among the authority's rulings."""
+"""Signed policies. They are sent and stored among the authority's rulings.
+
+A CA puts a policy in force by signing an *order*, which has the policy's text and a number. Nodes pass the signed order
+on together with the CA's other decisions (*rulings*), and enforce the order with the greatest number.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +53,11 @@ class SignedPolicy(Struct, frozen=True):
     certificate: bytes
 
     def rank(self) -> tuple[int, bytes]:
-        """The order with the greatest rank counts, even if two were signed on two sides of a partition."""
+        """Return the sort key of orders. The bytes break a tie, as between orders from two sides of a partition."""
         return self.order.number, self.data
 
     def digest_term(self) -> int:
-        """Its part of the digest of everything that the authority has signed."""
+        """Return the hash that this policy adds to ``Rulings.digest``, by which nodes compare what they know."""
         return int.from_bytes(hashlib.blake2b(self.data, digest_size=8).digest(), "big")
 
 

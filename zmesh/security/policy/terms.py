@@ -1,5 +1,8 @@
 """The order of policies, and the terms that remove a former delegate's policies from it (docs/spec/04-trust.md).
 
+A *delegate* is a machine that the root CA has allowed to act as a CA, and so to sign policies. Once that delegation
+ends, the delegate's policies must stop counting, even if they have the highest numbers.
+
 Policies are ordered by their numbers. The upper bits of a number are its *term*, and the lower bits its *position*, a
 Lamport clock that is at least the signer's time in milliseconds. When the root CA ends a delegation, it begins a new
 term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, on nodes of every
@@ -28,7 +31,10 @@ def position_of(number: int) -> int:
 
 
 def term_starts(book: RulingBook, delegate: KeyNames | None = None) -> list[int]:
-    """The first number of each term, or of the terms that have ended a delegation of ``delegate``."""
+    """Return the first policy number of each term that the root CA has begun.
+
+    With ``delegate``, include only the terms that were begun to end a delegation of that machine.
+    """
     return [
         signed.ruling.number
         for signed in book
@@ -42,17 +48,25 @@ def current_term(book: RulingBook) -> int:
 
 
 def voided_at(policy: SignedPolicy, book: RulingBook) -> int | None:
-    """The first number of the term that has ended the delegation under which a policy was signed, if there is one."""
+    """If the policy's signer has lost its delegation, return the first number of the term that began then.
+
+    Return None if no term has made the policy void.
+    """
     if policy.signer is None:
         return None
     delegation = book.in_force(policy.signer.holder, root_only=True)
     if delegation is not None and delegation.certificate == policy.certificate and book.is_authority(policy.signer):
-        return None  # The delegation is the present one, although its holder may have signed in an earlier term.
+        # The policy was signed under a delegation that is still in force, so it counts even if its term is older.
+        return None
     return min((start for start in term_starts(book, policy.signer) if start > policy.order.number), default=None)
 
 
 def is_valid(policy: SignedPolicy, book: RulingBook) -> bool:
-    """Whether a node may adopt this policy. A delegate cannot sign in a future term, which would outlast its end."""
+    """Whether a node may adopt this policy.
+
+    A delegate must not sign in a future term. Such a policy could outrank the one that the root CA signs when it ends
+    the delegation.
+    """
     if policy.signer is None:
         return True
     number = policy.order.number

@@ -1,5 +1,9 @@
 """Amendments: rulings that change a machine's roles, withdraw an invitation, release a name, or begin a term.
 
+A *ruling* is a CA's signed decision. Normally its ``subject`` is the hash of a machine's keys, which it revokes,
+reinstates or makes a CA. An amendment reuses that format for other decisions: its subject is a hash of what it is
+about, and its content is in the field ``certificate``. A *term* is a range of policy numbers (``policy/terms.py``).
+
 An amendment has the form of a ruling that reinstates keys which nobody has. So nodes of earlier versions store it and
 pass it on, and their digests stay equal to those of the others, although it means nothing to them
 (docs/spec/04-trust.md, section 8).
@@ -31,7 +35,9 @@ class Amendment(Struct, frozen=True, array_like=True):
     """The content of an amendment, which is encoded in its ruling's field ``certificate``."""
 
     kind: AmendmentKind
-    about: bytes  # the hash of a machine's keys, the label of an invitation, or a delegate's keys and a term
+    # For ROLES, ``about`` is the hash of a machine's keys. For WITHDRAWAL, it is the label of an invitation. For TERM,
+    # it identifies the former delegated CA's keys and the term.
+    about: bytes
     roles: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ROLE_LENGTH)], ...], Meta(max_length=MAX_ROLES)] = ()
 
     @classmethod
@@ -107,8 +113,9 @@ def without_mark(roles: Iterable[str]) -> tuple[str, ...]:
 
 
 class RoleChanges(Struct, frozen=True):
-    """Where the roles of machines differ from those in their certificates. Keys are the hashes of their keys."""
+    """The roles that have changed since machines were certified. A machine is identified by the hash of its keys."""
 
+    # These roles replace those in each machine's certificate.
     given: Mapping[bytes, tuple[str, ...]] = {}
     # These machines have no delegation, although their certificates may still have the role ``authority``.
     without_delegation: frozenset[bytes] = frozenset()

@@ -1,5 +1,8 @@
 """Certificates and the rules for chains of them (docs/spec/04-trust.md), without any cryptography.
 
+For example, the chain of the node ``desk/2`` starts with its own certificate (the *leaf*), which the machine ``desk``
+has signed. The certificate of ``desk`` follows, signed by the root CA.
+
 A chain is either one certificate signed by the mesh authority, or a certificate signed by a node, followed by that
 node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a delegation from the
 root CA, and may sign for any name. ``check_period`` checks the dates, and ``check_claims`` all other rules. The

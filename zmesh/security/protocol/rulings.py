@@ -3,6 +3,10 @@
 A certificate binds keys to a name for a year. A ruling revokes those keys, or gives them a delegation. The
 authority signs rulings, and every node stores all of them. ``RulingBook`` decides which ones are in force. Two books
 with the same rulings agree, whatever the order of arrival, so nodes only need to exchange their rulings.
+
+A *delegation* lets a machine act as a CA beside the root CA. A ruling's *subject* identifies the keys that it is about,
+either by their hash or by their fingerprint (``KeyNames``). In ``RulingBook``, the parameter ``name`` is such a
+subject, and not a node's name.
 """
 
 from __future__ import annotations
@@ -173,7 +177,7 @@ class RulingBook:
         return by_holder
 
     def in_force(self, name: bytes, *, root_only: bool = False) -> Ruling | None:
-        """The ruling in force among those about keys of this name."""
+        """Return the ruling in force about the subject ``name``. With ``root_only``, ignore delegated CAs."""
         root_only = root_only or self._has_root_ruling(name, Standing.AUTHORITY)
         counted = [
             signed.ruling
@@ -183,7 +187,10 @@ class RulingBook:
         return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
 
     def in_force_for(self, name: bytes, holder: bytes) -> Ruling | None:
-        """As ``in_force``, for rulings that concern a node under another name. A delegation protects it here too."""
+        """Like ``in_force``, for an amendment with the subject ``name`` that affects the keys ``holder``.
+
+        If those keys belong to a delegated CA, only the root CA's rulings count.
+        """
         return self.in_force(name, root_only=self._has_root_ruling(holder, Standing.AUTHORITY))
 
     def is_authority(self, names: KeyNames) -> bool:

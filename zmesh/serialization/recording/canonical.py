@@ -1,6 +1,8 @@
 """The canonical form of a value, which identifies the arguments of a step.
 
-The keys of recorded steps are hashes of these bytes, so the form must never change.
+A *step* is a call within a durable job whose result is recorded. When the job is replayed, perhaps in another process,
+the result is found by a hash of the step's arguments. So equal arguments must always give the same bytes, and the form
+must never change.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from zmesh.serialization.constraints import is_field_info
 from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.wire import fields_of
 
-# MessagePack extension types, which keep these apart from lists.
+# These MessagePack extension types keep a set, for example, from having the same form as a list.
 _SET: Final = 16
 _MAP: Final = 17
 _INSTANCE: Final = 18
@@ -116,7 +118,10 @@ def _other_form(value: Any, keeps_defaults: bool) -> Any:
 
 
 def _name_of(value: Any) -> tuple[Any, ...] | None:
-    """What identifies a value that a call could not send. A step's arguments are never decoded, so that is enough."""
+    """Return a tuple that identifies a time zone, a pattern, a function or a similar value, or else None.
+
+    Such values cannot be serialized. An identifying name is enough, because the canonical form is never decoded.
+    """
     if isinstance(value, datetime.tzinfo):
         # A zone of zoneinfo has a ``key``, and one of pytz a ``zone``.
         zone = getattr(value, "key", None) or getattr(value, "zone", None)
@@ -130,7 +135,8 @@ def _name_of(value: Any) -> tuple[Any, ...] | None:
         return "partial", value.func, value.args, value.keywords
     if typing.get_origin(value) is not None:
         return "generic", typing.get_origin(value), typing.get_args(value)
-    # A remote passes for a routine, but its name does not identify the actor that it calls.
+    # ``isroutine`` also accepts zmesh's proxies for remote calls. They are excluded, because a proxy's name does not
+    # identify the actor that it calls.
     if isinstance(value, type) or (inspect.isroutine(value) and type(value).__module__ != "zmesh"):
         if getattr(value, "__name__", "") == "<lambda>":
             raise TypeError("a lambda has no name: define a function with `def`")

@@ -1,5 +1,8 @@
 """Reads and replaces the contents of mutable objects, so that a job can tell what a step has changed.
 
+A *step* is a call within a durable job whose result is recorded. A replay of the job does not run the step again, so
+any change that the step made to its arguments, such as appending to a list, has to be recorded and repeated.
+
 The *contents* of an object are a shallow copy of its parts: a list for a sequence, a list of chunks for a buffer, and a
 dict for a mapping, a set or the attributes of an instance.
 """
@@ -240,7 +243,10 @@ class ContentsCheckpoint:
         return duplicate
 
     def merge_copies(self, step_name: str) -> None:
-        """Make the changes to the copies of ``as_it_was`` in their originals too. Raises ``UsageError``."""
+        """Apply a step's changes in the copies from ``as_it_was`` to the originals too.
+
+        Raises ``UsageError`` if the job has changed the same part of an original.
+        """
         while self._copies:
             duplicate, original, before = self._copies.pop()
             after = contents_of(duplicate)
@@ -256,16 +262,21 @@ class ContentsCheckpoint:
 
 
 def _merged(before: Any, after: Any, saved: Any, current: Any) -> Any:
-    """Apply the change from ``before`` to ``after`` to contents that were ``saved``. Returns None for a conflict."""
+    """Merge a step's changes to a copy with the job's changes to the original. Return None for a conflict.
+
+    The step has changed the copy's contents from ``before`` to ``after``. The job has changed the original's contents
+    from ``saved`` to ``current``.
+    """
     if isinstance(before, list):
         # Only items that were appended can be merged.
         return current + after[len(before) :] if is_same(before, after[: len(before)]) else None
     for key in before | after:
         part = after.get(key, ABSENT)
         if token_of(part) != token_of(before.get(key, ABSENT)):
-            has_changed = token_of(current.get(key, ABSENT)) != token_of(saved.get(key, ABSENT))
-            # Equal numbers may be two increments. Any other equal values agree.
-            if has_changed and (type(part) in (int, float) or token_of(current.get(key, ABSENT)) != token_of(part)):
+            job_has_changed = token_of(current.get(key, ABSENT)) != token_of(saved.get(key, ABSENT))
+            # If both have written the same value, there is no conflict, unless the value is a number. Each of them may
+            # have incremented that number, and one increment would be lost.
+            if job_has_changed and (type(part) in (int, float) or token_of(current.get(key, ABSENT)) != token_of(part)):
                 return None
             current[key] = part
     return {key: part for key, part in current.items() if part is not ABSENT}

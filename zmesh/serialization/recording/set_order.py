@@ -18,12 +18,14 @@ from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.recording.canonical import canonical
 from zmesh.serialization.wire import ATOMS, fields_of
 
-# The limit on the members of all ordered sets of one value. A loop cannot record more steps than that anyway.
+# Orders are recorded for at most this many set members per value. A job that loops over more members could not record a
+# step for each of them anyway.
 MAX_MEMBERS: Final = 10_000
 # The orders must be small, because they are stored beside a value that may be as large as the store allows.
 MAX_ORDERS_BYTES: Final = 64 * 1024
 
-# The digest of a set, and its iteration order. Each member is given by its rank among the sorted canonical forms.
+# An order is a set's digest, and the ranks of its members in iteration order. A member's rank is its index after
+# sorting by canonical form. For example, a set that iterates as "b", "c", "a" has the ranks [1, 2, 0].
 Order = tuple[bytes, list[int]]
 
 

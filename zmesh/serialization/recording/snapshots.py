@@ -1,5 +1,8 @@
 """Snapshots: the self-describing form in which a job records a value that its annotation does not restore exactly.
 
+For example, a tuple in a value of type ``Any`` would normally be decoded as a list, and a replayed job would see
+another value than its first run did. A snapshot stores ``(1, 2)`` as the *form* ``["tuple", 1, 2]``.
+
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
 name of its form. Restoring one imports no class: it builds the annotation's classes and their subclasses, enums and
 named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md). For an exception,
@@ -43,7 +46,9 @@ _TEXTS: Final[dict[str, Any]] = {
         *(ipaddress.IPv6Address, ipaddress.IPv6Network, ipaddress.IPv6Interface),
     )
 }
-_BASE: Final = "$zmesh_base "  # precedes the name of a base class, in a list that version 0.5.0 can read too
+# This prefix marks the names of base classes in an instance's ``notes``. They share that list with field names, so that
+# version 0.5.0 can still read the form.
+_BASE: Final = "$zmesh_base "
 _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}
 
 
@@ -51,7 +56,10 @@ class Snapshots:
     """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
 
     def __init__(self, *kinds: Type, is_exact: bool = False, keeps_classes: bool = False) -> None:
-        """Both options keep the classes that no annotation names. ``is_exact`` refuses a value where that fails."""
+        """``kinds`` are the declared types. With ``keeps_classes``, classes that they do not name are kept too.
+
+        ``is_exact`` implies ``keeps_classes``, and refuses a value whose class cannot be kept.
+        """
         self._keeps_classes = keeps_classes or is_exact
         self._is_exact = is_exact
         self._kinds = kinds
@@ -85,7 +93,7 @@ class Snapshots:
             raise Mismatch("", f"the recorded value cannot be restored: {error}") from None
 
     def _for_fields_of(self, cls: type) -> Snapshots:
-        """The fields of a subclass may name classes that the annotation does not."""
+        """Return the ``Snapshots`` for the fields of ``cls``. A subclass's fields may name further classes."""
         if cls in self._classes:
             return self
         if cls not in self._by_subclass:
@@ -95,7 +103,10 @@ class Snapshots:
         return self._by_subclass[cls]
 
     def _for_field(self, cls: Any, name: str) -> Snapshots:
-        """A field such as ``parsed: T`` of a generic model has an instance whose class no annotation names."""
+        """Return the ``Snapshots`` for one field.
+
+        A field such as ``parsed: T`` of a generic model needs ``keeps_classes``, because no annotation names its class.
+        """
         if self._keeps_classes or not wire.is_model(cls):
             return self
         origin: Any = generic_origin(cls)
@@ -163,7 +174,10 @@ class Snapshots:
         return self._form(self._lookalike(value))
 
     def _instance_form(self, value: Any, fields: dict[str, Any]) -> list[Any]:
-        """The last part lists the fields that a model was given, and then the full names of a subclass's bases."""
+        """Return the form ``["instance", module, qualified name, fields, notes]``.
+
+        ``notes`` lists the fields that were set explicitly on a model, and then the full names of a subclass's bases.
+        """
         cls: Any = type(value)
         notes = sorted(value.model_fields_set) if wire.is_model(cls) else []
         if cls not in self._classes:
@@ -182,7 +196,7 @@ class Snapshots:
         return ["instance", *self._reference(cls), forms, notes]
 
     def _lookalike(self, value: Any) -> Any:
-        """What stands for a value whose class is not restored, as it does in a call: an instance becomes a dict."""
+        """Return a plain substitute for a value whose class cannot be restored. An instance becomes a dict."""
         if self._is_exact:
             raise TypeError(f"a `{type(value).__name__}` cannot be restored with its class")
         if isinstance(value, tuple | list | set | frozenset | dict):
@@ -216,7 +230,10 @@ class Snapshots:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def _find(self, module: str, qualified_name: str) -> Any:
-        """A class of the annotation, a subclass of one, or a loaded class. One of the former may have moved."""
+        """Find a recorded class among the loaded ones, or return None.
+
+        A class of the annotation, or a subclass of one, is found even if it has moved to another module.
+        """
         if (module, qualified_name) in self._declared:
             return self._declared[module, qualified_name]
         # The newest class comes first, because ``slots=True`` leaves an earlier one of the same name behind.
@@ -298,7 +315,10 @@ class Snapshots:
             raise
 
     def _instance(self, cls: Any, fields: dict[str, Any], given: list[str]) -> Any:
-        """Validators and ``__post_init__`` have changed the value before it was recorded, and must not do so again."""
+        """Build an instance with exactly the recorded values. ``given`` names a model's explicitly set fields.
+
+        Validators and ``__post_init__`` have changed the values before they were recorded, and must not do so again.
+        """
         inner = self._for_fields_of(cls)
         record = next((each for each in inner._records if each.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
@@ -310,9 +330,11 @@ class Snapshots:
                 if field.is_required and field.name not in values:
                     raise Mismatch(field.name, MISSING)
             instance = cls.model_construct(_fields_set=values.keys() & given, **values)
-            vars(instance).update({name: values[name] for name in values if name in names})  # it prefers aliases
+            # ``model_construct`` looks for aliases before names, and may mix up fields. So set them again by name.
+            vars(instance).update({name: values[name] for name in values if name in names})
             return instance
         instance = new_instance(record, dict(values))
+        # Undo any change that ``__post_init__`` has just made to the recorded fields.
         for name, value in values.items() if record.flavor is not Flavor.NAMED_TUPLE else ():
             (msgspec.structs.force_setattr if record.flavor is Flavor.STRUCT else object.__setattr__)(
                 instance, name, value
@@ -327,6 +349,8 @@ def _has_fields(cls: Any) -> bool:
 
 
 def _moment(cls: Any) -> Callable[[str, str | None, int], Any]:
+    """Return a function that restores a ``datetime`` or a ``time`` from its ISO text, zone name and fold."""
+
     def restore(text: str, zone: str | None, fold: int) -> Any:
         moment = cls.fromisoformat(text).replace(fold=fold)
         if zone is not None:

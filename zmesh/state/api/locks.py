@@ -1,4 +1,8 @@
-"""Locks for the whole mesh. ``zmesh.state.strong.store`` has the algorithm."""
+"""Locks for the whole mesh. ``zmesh.state.strong.store`` has the algorithm.
+
+Each *candidate*, which holds the lock or waits for it, has one key in the Raft store. The key is attached to a *lease*,
+a time limit that the candidate keeps renewing, so the lock is freed if its holder dies.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,8 @@ IN_USE: Final = "this lock object is already held or being acquired: create a se
 NAME_CHARS: Final = 100
 LOCK: Final = "~lock"
 LEADER: Final = "~leader"
-# What a lock stands for, by the parts of its prefix before and after the name.
+# A lock's keys share a prefix, ``KIND/NAME/`` or ``KIND/NAME/PART/``, such as ``~lock/door/``. This table maps ``(KIND,
+# PART)`` to the words that describe such a lock in messages.
 HELD: Final = {
     (LOCK, ""): "the lock",
     (LEADER, ""): "the leadership of",
@@ -79,7 +84,7 @@ class LockSettings(NamedTuple):
 
 
 class LockBackend(Protocol):
-    """One candidate for a lock. ``Lock`` describes the members."""
+    """The implementation behind one ``Lock`` object. ``Lock`` documents the attributes and methods."""
 
     clock: Callable[[], float]
     fence: Fence | None

@@ -18,6 +18,7 @@ from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeo
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
 
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
+# These are the values that a writer has read, and that its write replaces.
 Seen = Sequence[DistributedState] | None
 
 
@@ -354,7 +355,7 @@ async def _write(
     timeout_s: float = TIMEOUT_S,
     readers: Sequence[str] | None = None,
 ) -> DistributedState:
-    """The ``agent_id`` and the ``vector_clock`` of ``given`` identify the writer."""
+    """Validate ``given``, and write it. Its ``agent_id`` and ``vector_clock`` identify the writer."""
     _check_access(given.state_id, given.consistency_level, timeout_s)
     data = given.data
     if not isinstance(data, bytes):
@@ -398,7 +399,7 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
 
 
 def checked_prefix(prefix: str) -> str:
-    """Raises ``UsageError``."""
+    """Return ``prefix``, or raise ``UsageError`` if it is not a string."""
     if not isinstance(prefix, str):
         raise UsageError(f"prefix must be a string (empty for all keys), not {prefix!r:.80}")
     return prefix

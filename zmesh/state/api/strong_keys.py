@@ -1,4 +1,9 @@
-"""Strong keys, fences and transactions."""
+"""Strong keys, fences and transactions.
+
+A *strong key* is stored in the Raft store, so all nodes agree on its value. A *fence* makes a write conditional on
+still holding a lock. Transactions are optimistic: the commit checks that no key that was read has changed, and
+otherwise the transaction's function runs again.
+"""
 
 from __future__ import annotations
 
@@ -205,7 +210,8 @@ class Transaction:
         self._timeout_s = timeout_s
         self._seen: dict[str, KeyValue | None] = {}
         self._written: dict[str, bytes | None] = {}
-        # The transaction's function has read this key, and then written it outside the transaction.
+        # If the function reads a key and then writes it outside the transaction, the commit must fail. Such a run is
+        # called *spoilt*, and this is the name of that key.
         self._spoilt = ""
 
     def _record_writes(self, keys: Iterable[str]) -> None:
@@ -302,7 +308,7 @@ async def transact(
     An exception of the function is also raised only if nothing has changed: the function may have read one key before a
     change by others, and the next key after it.
     """
-    spoilt = 0
+    spoilt_runs = 0
     conflict = None
     while True:
         transaction = Transaction(client, timeout_s, codec_for)
@@ -315,8 +321,8 @@ async def transact(
         if not isinstance(outcome, Conflict):
             return outcome
         conflict = outcome
-        spoilt = spoilt + 1 if transaction._spoilt else 0
-        if spoilt == MAX_SPOILT:
+        spoilt_runs = spoilt_runs + 1 if transaction._spoilt else 0
+        if spoilt_runs == MAX_SPOILT:
             raise UsageError(
                 f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
                 "key outside the transaction. Write it with transaction.put(...)"
@@ -324,7 +330,10 @@ async def transact(
 
 
 def _is_unchanged(item: KeyValue) -> Compare:
-    """A small value is compared by its bytes, so that a write of the same bytes is no conflict."""
+    """Return the condition that a key has not changed since ``item`` was read.
+
+    A small value is compared by its bytes, so that rewriting the same bytes is not a conflict.
+    """
     if needs_chunks(item.value):
         return Compare(item.key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision)
     return Compare(item.key, CompareTarget.VALUE, Relation.EQUAL, item.value)

@@ -1,4 +1,8 @@
-"""The timeouts of operations on shared state, and of watches."""
+"""The timeouts of operations on shared state, and of watches.
+
+The default timeout is a ``DefaultTimeout``, so that it can be told from an equal number that the user has passed. If a
+timeout that the user has chosen expires, the error is marked, and higher layers can respect that choice.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class WatchTimeout(NamedTuple):
 
     @property
     def first_s(self) -> float | None:
+        """The timeout for the first item. If that item is the current value, it gets at least ``FIRST_VALUE_S``."""
         if self.timeout_s is None or not self.starts_with_value:
             return self.timeout_s
         return max(self.timeout_s, FIRST_VALUE_S)

@@ -2,6 +2,9 @@
 
 The structures of ``crdt.py`` and ``anti_entropy_messages.py`` define the format and its limits.
 Only a ``CausalContext`` has another form in memory. Elements that a later version appends to an array are ignored.
+
+A context is the set of writes that a copy has seen. It is encoded with one entry for each writer: ``["a", 3, [[7,
+8]]]`` stands for the writes 1 to 3, 7 and 8 of the replica id "a".
 """
 
 from __future__ import annotations
@@ -81,11 +84,12 @@ def encode_context(context: CausalContext, last_counter: int) -> bytes:
 
 
 def encode_entry(context: CausalContext, replica_id: str) -> bytes:
-    """Encode the row that a split shard has for one writer's part of the context."""
+    """Encode one writer's part of a context. A shard with many writers stores each part in a row of its own."""
     return _encode((replica_id, context.vector.get(replica_id, 0), context.cloud.get(replica_id, ())))
 
 
 def decode_entries(rows: Iterable[bytes]) -> CausalContext:
+    """Build a context from the rows that ``encode_entry`` has made."""
     return _context_of([_decode(_entry, row) for row in rows])
 
 

@@ -1,4 +1,12 @@
-"""The messages of anti-entropy, in their wire format (docs/spec/10-anti-entropy.md)."""
+"""The messages of anti-entropy, in their wire format (docs/spec/10-anti-entropy.md).
+
+Nodes send new writes in a ``Push``, compare their copies of a shard with a ``Digest``, and fetch what they lack with a
+``PageRequest``. The package ``anti_entropy`` explains the protocol.
+
+A *dot* identifies one write, and a *context* is the set of dots that a copy has seen. A *bucket* is a group of a
+shard's keys with one hash. An *epoch* numbers the placement of shards on nodes. A *ticket* is a request's number, which
+its answers repeat.
+"""
 
 from __future__ import annotations
 

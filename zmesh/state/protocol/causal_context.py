@@ -138,15 +138,17 @@ class CausalContext:
         copied = self.copy()
         for replica_id, counters in holes.items():
             counters.sort(reverse=True)
-            left: list[Span] = []
+            remaining_spans: list[Span] = []
+            # Treat the vector's entry as the span from 1, and split each span at the counters to remove. The empty
+            # spans that this produces are filtered out below.
             for begin, last in ((1, copied.vector.pop(replica_id, 0)), *copied.cloud.pop(replica_id, ())):
                 first = begin
                 while counters and counters[-1] <= last:
                     hole = counters.pop()
-                    left.append((first, hole - 1))
+                    remaining_spans.append((first, hole - 1))
                     first = max(first, hole + 1)
-                left.append((first, last))
-            copied._set_cloud(replica_id, [(first, last) for first, last in left if first <= last])
+                remaining_spans.append((first, last))
+            copied._set_cloud(replica_id, [(first, last) for first, last in remaining_spans if first <= last])
         return copied
 
     def shortened(self, spans: int) -> CausalContext:

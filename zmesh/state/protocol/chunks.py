@@ -1,5 +1,14 @@
 """The keys and the reference of a value that is too large for one key of the store (docs/spec/11-strong-store.md).
 
+Such a value is split into *chunks*. Its own key holds a *reference* to them, and a *manifest* records the upload, so
+that unused chunks can be found and deleted (``state/large_values.py``). Each upload has its own ID.
+
+For a job's key ``~job/NAME/PATH``, chunk 0 is at ``~job/NAME/chunk/0/PATH ID``, and the manifest is at
+``~job/NAME/chunk/manifest/PATH ID``.
+
+For an actor's state ``NAME/PATH``, chunk 0 is at ``~job/~state/chunk/0/NAME/PATH ID``, and the manifest is at
+``~job/NAME/state/PATH ID``.
+
 All these keys are below ``JOBS``, also those of an actor's state. Voters of earlier versions apply the access policy
 there, whereas they would let any node read a reserved prefix that they do not know.
 """
@@ -28,7 +37,7 @@ _FIELDS: Final = struct.Struct("8sB32s")
 
 
 class ChunkReference(NamedTuple):
-    """Names the chunks of one write. It is stored at the end of the key that the value belongs to."""
+    """Names the chunks of one write. The bytes that are stored under the value's own key end with this reference."""
 
     upload_id: bytes
     chunks: int
@@ -59,7 +68,10 @@ def reference_in(value: bytes) -> ChunkReference | None:
 
 
 def manifests_of(prefix: str) -> str:
-    """The prefix of the manifests of all keys with a prefix, which includes the name of a function or an actor."""
+    """Return the prefix of the manifests of all keys that start with ``prefix``.
+
+    ``prefix`` must include the whole name of a function or an actor.
+    """
     name, _, rest = prefix.removeprefix(JOBS).partition("/")
     if prefix.startswith(JOBS):
         return f"{JOBS}{name}/{CHUNKS}manifest/{rest}"

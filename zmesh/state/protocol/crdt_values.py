@@ -1,4 +1,8 @@
-"""Reads the items of a key as a flag, register, set, map or versioned value, and issues the stamps of writes."""
+"""Reads the items of a key as a flag, register, set, map or versioned value, and issues the stamps of writes.
+
+An *item* is the data of one write, and its *dot* identifies that write (``crdt.py``). Concurrent writes leave several
+items under one key. The functions here decide which value those items stand for. A *stamp* is a write's timestamp.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +76,7 @@ def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
 
 
 def _is_seen(dot: Dot, found: list[CrdtItem]) -> bool:
+    """Whether the clock of any item in ``found`` includes ``dot``, which means that the write was overwritten."""
     return any(
         seen.counter >= dot.counter for item in found for seen in item.clock if seen.replica_id == dot.replica_id
     )

@@ -1,5 +1,8 @@
 """Interests: which changes of a shard an observer gets from its home (docs/spec/10-anti-entropy.md).
 
+An *observer* is a node that keeps a copy of a shard because it uses the shard, without being one of its replicas. Its
+*home* is the replica that sends it changes.
+
 A node that only adds to a counter needs none of the other writers' additions, and a node that reads one key needs no
 other key. An observer therefore names what it needs, as 32-bit hashes. A collision only sends it a needless change.
 When it compares its copy with a replica's, it names the same needs in a ``ShardScope``.
@@ -15,7 +18,8 @@ from msgspec import Meta, Struct
 
 from zmesh.state.protocol.crdt import Count, ItemKind, Key, KeyDelta, Shard
 
-# What a user needs to be up to date: a key, and either None or the name of the one part that it replaces.
+# A need names the data that must be kept up to date: ``(key, None)`` for a whole key, or ``(key, name)`` for only the
+# element, field or register that a write is going to replace.
 Need: TypeAlias = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
 Interests: TypeAlias = frozenset[int] | None
@@ -35,7 +39,10 @@ def interest_in(key: str, name: bytes | None = None) -> int:
 
 
 def interest_in_removals(replica_id: str) -> int:
-    """The interest in the removal of a writer's items. A counter's writer would otherwise restore a deleted total."""
+    """Return the interest in removals of this writer's own items.
+
+    A node that adds to a counter must learn that its total was deleted, or its next addition would restore that total.
+    """
     return interest_in("", replica_id.encode())
 
 
@@ -56,7 +63,7 @@ class ShardScope(Struct, array_like=True, frozen=True, gc=False):
         return frozenset((interest_in_removals(self.replica_ids[0]), *(interest_in(*need) for need in self.needs)))
 
     def writers_in(self, shard: Shard) -> dict[str, None]:
-        """The replica ids of a copy's projection."""
+        """Return the replica ids that this scope selects: the listed ones, and the writers of the needed items."""
         writers = dict.fromkeys(self.replica_ids)
         for key, name in self.needs:
             for items in (shard.items(key),) if name is None else (shard.part(key, kind, name) for kind in ItemKind):
@@ -65,7 +72,7 @@ class ShardScope(Struct, array_like=True, frozen=True, gc=False):
 
 
 def needs_in_scope(needs: Iterable[Need]) -> tuple[Need, ...]:
-    """The needs as a scope lists them."""
+    """Sort the needs and remove duplicates. A need with a very long name is widened to its whole key."""
     short = {(key, None if name is not None and len(name) > MAX_NAME_BYTES else name) for key, name in needs}
     return tuple(sorted(short, key=repr))
 

@@ -1,4 +1,9 @@
-"""``KeyExpiry``: the leader's clock for the leases of keys with a ttl, which nobody renews."""
+"""``KeyExpiry``: the leader's clock for the leases of keys with a ttl, which nobody renews.
+
+A key with a ttl is attached to a *lease*, and is deleted when the Raft leader ends that lease. A new leader normally
+gives each lease its full ttl again, so frequent elections could keep a key alive forever. To prevent that, the leader
+periodically writes the ages of the leases to the store. That write is called a *checkpoint*.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,8 @@ AGES_KEY: Final = "~lease ages"
 CHECKPOINT_SHARE: Final = 0.05
 MIN_CHECKPOINT_S: Final = 1.0
 MAX_CHECKPOINT_S: Final = 300.0
-# A lease can seem younger by this fraction of its age. That keeps the marks of years below ``MAX_INLINE_BYTES``.
+# A checkpoint may understate a lease's age by this fraction. Leases of similar age can then share a mark, which keeps
+# the checkpoint below ``MAX_INLINE_BYTES`` even after years.
 PRECISION: Final = 0.1
 
 
@@ -77,7 +83,10 @@ class KeyExpiry:
         return _interval_for(min(map(self._store.ttl_ms_of, self._store.key_leases), default=0))
 
     def _thin_out(self, now: float) -> None:
-        """Drop the marks that repeat a lease, or whose neighbours are about equally old. Their leases seem younger."""
+        """Drop the marks that repeat a lease, or whose neighbours are about equally old.
+
+        The leases of a dropped mark fall under the next mark, so they may expire slightly later, but never earlier.
+        """
         oldest, *others = self._marks
         times = [mark.begun_by for mark in others] + [now]
         kept = [oldest]

@@ -1,6 +1,9 @@
 """Encoding for the Raft store: Raft's messages, the log's commands, and requests to the group that holds the store.
 
 The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-state.md.
+
+The *group* is the set of Raft members that replicate the store. A *ticket* is a request's number, which its answer
+repeats. A member's *history* says how far its disk has come (``raft/rollback_detection.py``).
 """
 
 from __future__ import annotations
@@ -356,7 +359,8 @@ class Readmit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
     term: Number
 
 
-# No request that can be refused has this ticket, so it marks the second use of ``StrongRefused``.
+# A ``StrongRefused`` with this ticket reports that the member cannot write to its disk. No request that can be refused
+# has this ticket.
 WRITE_FAILED: Final = 0
 
 

@@ -2,6 +2,10 @@
 
 The commands in the log and the store's answers come first, then ``KeyValueStore`` and its snapshots
 (docs/design/10-shared-state.md).
+
+Each transaction that changes something gets the next *revision*. A *lease* is a time limit: when it ends, the keys that
+are attached to it are deleted. A *session* is a lease under which a client numbers its commands, so that a repeated
+command takes effect only once.
 """
 
 from __future__ import annotations
@@ -297,7 +301,7 @@ class KeyValueStore:
 
     @property
     def key_leases(self) -> Collection[int]:
-        """The leases that have had a user's key. Each is that key's ttl, and is neither renewed nor used again."""
+        """The leases to which a user's key has been attached. Each implements a ttl, and is never renewed or reused."""
         return self._items.key_leases
 
     @property
@@ -781,6 +785,7 @@ class EventHistory:
             self._sorted_to = self._events[-1].mod_revision
             self._searched = 0
         found = []
+        # Scan the events that are newer than the index. Older events are then looked up in the index.
         first = max(revision, self._sorted_to + 1)
         searched = 0
         # A replica asks for all keys after each commit, so that case has a shortcut.

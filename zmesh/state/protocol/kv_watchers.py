@@ -59,6 +59,7 @@ class Watchers:
                 del self._lengths[len(name)]
 
     def of(self, key: str) -> list[int]:
+        """Return the watchers of this key, and those of each watched prefix that it starts with."""
         found = list(self._keys.get(key, ()))
         for length in self._lengths:
             if length <= len(key):

@@ -1,4 +1,9 @@
-"""The clocks by which the leader and the holder time a lease. They are not part of the replicated state."""
+"""The clocks by which the leader and the holder time a lease. They are not part of the replicated state.
+
+A *lease* is a time limit in the Raft store, such as that of a lock, which its holder keeps renewing. The holder must
+stop relying on the lease before the leader ends it. So the holder (``HeldLease``) starts counting earlier than the
+leader (``LeaseTimers``), and the leader adds a margin for clock drift.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class LeaseTimers:
         """``ttls_ms`` is ``KeyValueStore.leases``. Each lease gets its full ttl from now on."""
         self._ttl_s = {lease: ttl_ms / 1000 for lease, ttl_ms in ttls_ms.items()}
         self._due_at = {lease: now + ttl_s * GRACE for lease, ttl_s in self._ttl_s.items()}
+        # The leader has proposed to end these leases, so they can no longer be renewed.
         self._ending: dict[int, None] = {}
         self._rebuild_heap()
 

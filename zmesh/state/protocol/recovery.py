@@ -19,7 +19,8 @@ from zmesh.state.protocol.raft.messages import EntryKind
 # A group that was founded, or restored from a backup, has an id of this size. A recovery appends its time.
 ORIGIN_BYTES: Final = 16
 TIME_BYTES: Final = 8
-# The old group cannot have issued this many revisions or leases without this replica.
+# A recovery skips this many revisions and lease numbers. The old group cannot have issued so many more than the
+# surviving replica knows of.
 LEAP: Final = 1 << 32
 
 
@@ -73,9 +74,10 @@ def replay(store: KeyValueStore, first: int, batches: Iterable[tuple[int, int, l
 
 
 def leaped(snapshot: StoreSnapshot, now_ms: int) -> StoreSnapshot:
-    """The snapshot with counters above all that the old group has issued, so that no fencing token is repeated.
+    """Return the snapshot with its revision and lease counter raised, so that no fencing token is issued twice.
 
-    They also exceed the time in microseconds, in case an earlier recovery or restore has leaped without this copy.
+    Both grow by ``LEAP``, and at least to the current time in microseconds. The time covers the case that an earlier
+    recovery or restore has already raised the counters, and this copy has not seen that.
     """
     floor = now_ms * 1000
     revision = max(snapshot.revision + LEAP, floor)

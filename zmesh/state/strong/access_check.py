@@ -300,5 +300,6 @@ def from_caller(node_id: str, arguments: bytes) -> bytes:
 
 
 def caller_of(stored: bytes) -> tuple[str, bytes]:
+    """Reverse ``from_caller``: return the caller's node id and the job's arguments."""
     node_id, _, arguments = stored.partition(b"\n")
     return node_id.decode(errors="replace"), arguments

@@ -1,4 +1,12 @@
-"""Whether the Raft store can be used from this node and, if it cannot, which machines to start."""
+"""Whether the Raft store can be used from this node and, if it cannot, which machines to start.
+
+A *member* is a replica of the Raft store, and a *voter* is a member that counts for the majority. A member is named
+after a node, but another process on the same machine may run it. That process is the member's *host*, and a running
+node that can take the member over is its *heir*. A node's *record* is its entry in the registry.
+
+The store is *in doubt* while voters or the leader seem to be missing. It is *absent* once it is known to be
+unavailable, and calls then fail at once.
+"""
 
 from __future__ import annotations
 
@@ -164,6 +172,7 @@ class QuorumMonitor:
         return []
 
     def _is_unopened(self) -> bool:
+        """Whether no replica is running, or the majority depends on replicas that have yet to be taken over."""
         return not self.members_up() or bool(self._awaited_voters())
 
     def members_up(self) -> list[str]:
@@ -220,6 +229,7 @@ class QuorumMonitor:
         own = placement.up[self._own]
         near = (own, *placement.on_machine_of(own).values())
         oldest_ms = min(record.incarnation for record in near if record.machine == own.machine)
+        # An incarnation is normally a start time in ms, so this sum is the uptime of the machine's oldest node.
         return self._clock() - self._began_at + (own.incarnation - oldest_ms) / 1000 > MEETING_S
 
     @property
@@ -278,7 +288,9 @@ class QuorumMonitor:
         known = len(self._seen_at)
         if not known:
             return None
-        # One of two members may have no vote. Of more than two, some may have replaced others that are gone.
+        # The voters are unknown, so estimate from the members. With one of two members up, the answer is unknown,
+        # because either may have no vote. With more members, some may have replaced others, so assume at most
+        # ``USUAL_VOTERS`` voters.
         up = sum(map(self._was_up_lately, self._seen_at))
         needed = min(known, USUAL_VOTERS) // 2 + 1
         if known == 2 and up == 1:
@@ -288,7 +300,10 @@ class QuorumMonitor:
     # -- updates -------------------------------------------------------------------------------------------------------
 
     def hear(self, node_id: str, voters: Sequence[str]) -> None:
-        """Take the voters that a node names. One that has lost its vote may not have heard of later changes."""
+        """Adopt the list of voters that a node reports, unless this node has a more reliable list.
+
+        A member that has lost its vote is less reliable, because it may not have heard of later changes.
+        """
         if not voters:
             return
         if node_id not in self.members_up():
@@ -339,7 +354,9 @@ class QuorumMonitor:
         has_lost_one = status is None and not set(before).issubset(members) and not self._placement.current.has_leader
         # A node without a replica may just not have the leader's record yet.
         lacks_leader = not is_led and (status is not None or self._peers.has_all_records())
-        # In a large mesh, all nodes would connect to the voters during each election, and might cause the next one.
+        # In a large mesh, a node without a replica does not check the store merely because it lacks a leader.
+        # Otherwise, all nodes would connect to the voters during each election, and that load might cause the next
+        # election.
         is_bystander = (
             status is None and not self._are_voters_unconfirmed and len(self._placement.current.up) > SHORTLIST
         )
@@ -390,7 +407,7 @@ class QuorumMonitor:
             self._saving = self._tasks.spawn(self._save(known), "saving the list of voters")
 
     async def _save(self, voters: Sequence[str]) -> None:
-        # Components that lose more by a full disk report it.
+        # A failure is ignored. If the disk is full, the components that store more important data report that.
         with suppress(KeystoreError):
             await self._memory.save(voters)
 

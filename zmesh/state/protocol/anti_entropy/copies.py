@@ -1,4 +1,10 @@
-"""The data of anti-entropy: the copies of shards on this node, and what it knows about those on other nodes."""
+"""The data of anti-entropy: the copies of shards on this node, and what it knows about those on other nodes.
+
+A copy's *context* is the set of writes that it has seen. Two nodes compare their copies by exchanging *digests*, which
+have the context and a hash of the items. If the copies may differ, one node downloads a *listing* of the other's items,
+in pages. An *epoch* numbers the agreed placement of shards on nodes. ``ShardCopy`` explains replicas, observers and
+projections, and the package's docstring has the whole protocol.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ from zmesh.state.protocol.interests import (
 # A download moves to another node that has the data after this time, which doubles until a page arrives.
 PAGE_TIMEOUT_S: Final = 5.0
 
-# An observer of only some changes skips one round of comparisons for every so many writers of the shard.
+# An observer that gets only some changes compares less often: it skips one round per this many writers of the shard.
 WRITERS_PER_ROUND: Final = 4
 
 # An observer of a projection compares at most once in this many rounds, if its context has at most ``FEW_SPANS`` gaps.
@@ -180,7 +186,10 @@ class ShardCopy(Struct):
         return self.is_behind and (node in self.replicas if self.is_replica else node == self.home)
 
     def interests_to_announce(self, few_writers: int) -> Interests:
-        """The users' interests, or everything if that is cheap: a whole copy serves any further key without waiting."""
+        """Return the interests to send to the home, or None to ask for all changes.
+
+        With few writers, getting all changes is cheap, and a complete copy can serve any further key without waiting.
+        """
         is_cheap = not self.has_many_writers and len(self.shard.context.vector) <= few_writers
         if self.interests is None or (self.interests and is_cheap):
             return None

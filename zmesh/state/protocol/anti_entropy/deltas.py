@@ -3,6 +3,10 @@
 Both have an entry for each writer that there has ever been, and no entry may be forgotten, because a node can return
 after a year. The receiver restores exactly what the sender has, so merging is the same as with nodes before version
 0.8, which get everything in full. A receiver that lacks the *base* of a delta says so, and gets the full form too.
+
+The base is the earlier data that the changes refer to. For the context in a digest, it is the context that was last
+sent to the same node (``DigestHistory``). For a versioned value with its vector clock, it is the value that the write
+has replaced, and the new value is sent as a *patch*: a list of byte edits (``with_patches``).
 """
 
 from __future__ import annotations
@@ -77,12 +81,15 @@ class DigestHistory:
 # -- versioned values --------------------------------------------------------------------------------------------------
 
 BLOCK_BYTES: Final = 128  # A patch copies blocks of this size from its base.
-WINDOW_BYTES: Final = 4096  # A block is searched for this far, and the search ends after as many bytes without a match.
+# Each block is searched for in this many bytes of the base. After as many bytes of the new data without any match, the
+# rest is sent as it is.
+WINDOW_BYTES: Final = 4096
 
 
 def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
     """Express the versioned values of a change as edits of a value with a long history that it has replaced."""
-    # A forwarded change does not list the removals that a concurrent write has made before it, but its clock does.
+    # Look for the base among the values that the change removes, and then among those in its clock. A forwarded change
+    # omits a removal that a concurrent write has already made, but its clock still names that value.
     seen = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
     base = next((shard.replaced[dot] for dot in chain(change.removed, seen) if dot in shard.replaced), None)
     if base is None:
@@ -122,6 +129,7 @@ def _find_edits(base: bytes, data: bytes) -> Iterator[Edit]:
             break
         if found < 0:
             continue
+        # This block does not continue the previous match, so finish that edit and begin another.
         if found > base_offset or start > data_offset:
             yield skipped, copied, data[data_offset:start]
             skipped = found - base_offset

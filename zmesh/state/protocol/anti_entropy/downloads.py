@@ -1,4 +1,8 @@
-"""Fetches the data that a copy of a shard lacks, one page at a time."""
+"""Fetches the data that a copy of a shard lacks, one page at a time.
+
+A *page* lists a limited number of the other copy's items (``pages.py``). A copy's *context* is the set of writes that
+it has seen, each identified by a *dot*. A *scope* limits a download to the part of the shard that this node needs.
+"""
 
 from __future__ import annotations
 
@@ -111,10 +115,12 @@ class ShardDownloads:
             self._effects.reply(sender, list_page(copy.shard, request, self._settings.piece_bytes))
 
     def receive_page(self, now: float, sender: str, page: ShardPage) -> None:
+        """Merge a page into the local copy, and then request the next page or finish the download."""
         copy = self._copies.get(page.shard)
         download = copy.download if copy is not None else None
         if copy is None or download is None:
             return
+        # Ignore a page that answers an earlier request, or was made for an earlier scope.
         if (download.node, download.total, download.after) != (sender, page.total, page.after):
             return
         if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
@@ -126,6 +132,7 @@ class ShardDownloads:
             copy.download_at = now
             return
         self._effects.report_joined(copy, sender, read_page(copy.shard, page))
+        # The sender may still list items that have been removed here. Send it those removals.
         missed_removals = removed_since(copy.shard, page)
         if missed_removals:
             self._effects.send_delta(copy, missed_removals, [sender])
@@ -141,8 +148,8 @@ class ShardDownloads:
     def _finish_download(self, now: float, copy: ShardCopy, download: Download) -> None:
         """End a download: all buckets have been compared.
 
-        Only now is it certain that dots which the other copy has seen, and for which this one has no item, were
-        removed.
+        The other copy's context can be merged only now. A write that is in the context but has no item counts as
+        removed, so merging the context earlier would lose the items on later pages.
         """
         if download.context is not None:
             copy.shard.join_context(download.context)

@@ -1,4 +1,9 @@
-"""The effects that anti-entropy returns to its driver, and the queue that collects them."""
+"""The effects that anti-entropy returns to its driver, and the queue that collects them.
+
+The state machine does no I/O. It returns *effects*, such as "send this message", which its caller, the *driver*,
+carries out. A *ticket* is the number that matches answers to a quorum request. An *epoch* numbers the placement of
+shards on nodes. A *patch* sends a value as edits of an earlier value (``deltas.py``).
+"""
 
 from __future__ import annotations
 
@@ -122,12 +127,12 @@ class EffectQueue:
         return effects
 
     def send(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
-        """Send only if the node is connected: its next connection begins with digests."""
+        """Send a message, or drop it if the node is not connected. The next connection's digests repair the loss."""
         if node in self.connected:
             self.pending.append(SendShardMessage(node, message, is_urgent))
 
     def reply(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
-        """Send whether or not the node is connected: it may not be a partner of this one."""
+        """Send a message even if the node is not in ``connected``, because any node may have sent a request."""
         self.pending.append(SendShardMessage(node, message, is_urgent))
 
     def send_digests(self, node: str, digests: Iterable[ShardDigest], *, is_answer: bool) -> None:
@@ -144,10 +149,11 @@ class EffectQueue:
         *,
         may_patch: bool = True,
     ) -> None:
-        """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
+        """Send changes to these nodes, split into pieces that each fit into a message.
 
-        If there are several pieces, none is urgent: a small last one could overtake the others, and be acknowledged
-        without them. For the same reason, only a single piece with tickets has patches, which the receiver may reject.
+        The tickets go with the last piece, so that an acknowledgement covers all pieces. That requires the earlier
+        pieces to have been applied first. So if there are several pieces, none is urgent, because a small last piece
+        could overtake the others. Several pieces with tickets also have no patches, which the receiver might reject.
         """
         nodes = list(nodes)
         if may_patch and copy.shard.replaced:

@@ -1,4 +1,11 @@
-"""The state machine of anti-entropy. The docstring of this package explains the protocol."""
+"""The state machine of anti-entropy. The docstring of this package explains the protocol.
+
+A *replica* is a copy of a shard that the placement assigns to a node, and an *epoch* numbers that placement. An
+*observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*, which may
+describe only the part that the observer needs (a *projection*). Copies are compared by *digests*, and repaired by
+downloading a *listing* of items. A *replica id* is the name under which a node writes, and a *dot* identifies one
+write. ``number`` is always a shard's number.
+"""
 
 from __future__ import annotations
 
@@ -343,6 +350,7 @@ class AntiEntropy:
                 if self._is_dormant(copy) and not self._placement.previous_replicas:
                     continue
                 copy.peer_index += 1
+                # A digest that is unanswered after ``LOST_AFTER_S`` counts as lost, and may be sent again.
                 copy.asked = {
                     node: sent_round
                     for node, sent_round in copy.asked.items()
@@ -539,7 +547,8 @@ class AntiEntropy:
             self._effects.report_synchronised(copy)
             # Queued changes go first, or the answer would make the sender download them.
             self._flush_observer(copy, sender)
-            # A partial copy that is about to be dropped must not keep getting ahead of the replicas' last digests.
+            # An unused partial copy can be dropped once the replicas' digests cover all its data. Each download would
+            # add newer data and postpone that, so such a copy downloads only if a removal may have been missed.
             is_wanted = copy.announced is None or self._is_pinned(now, copy) or copy.peers[sender].may_differ
             if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
                 copy.download_at = now + LAG_S if copy.synchronised else now
@@ -561,7 +570,7 @@ class AntiEntropy:
         return False
 
     def report_again(self) -> None:
-        """Repeat reports in a new epoch, because some nodes knew it before this one did."""
+        """Emit ``Synchronised`` again for the peers that reported the current epoch before this node knew of it."""
         for copy in self.copies.values():
             copy.synchronised = {
                 node: epoch for node, epoch in copy.synchronised.items() if epoch < self._placement.epoch

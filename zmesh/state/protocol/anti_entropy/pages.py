@@ -1,5 +1,9 @@
 """Lists a shard in pages, merges those, and splits deltas and digests into messages of a limited size.
 
+A shard's keys are divided into *buckets*, each with a hash. A node that lacks data sends its bucket hashes and its
+*context*, the set of writes that it has seen. The other node lists its items in the buckets that differ, ordered by
+bucket, key and *dot* (the id of a write). A *page* is one message of that listing, and a ``Cursor`` marks its end.
+
 The sender of a page keeps no state, because each request and each page has all that the other side needs.
 """
 
@@ -18,7 +22,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
 from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, total_of
 
-# A message carries at most this many spans of a context's cloud. A longer cloud is left out.
+# A context in a message has at most this many ranges of out-of-order writes. If there are more, all are left out.
 MAX_SPANS: Final = 1000
 
 

@@ -1,4 +1,9 @@
-"""The requests and answers by which a write or a read reaches a quorum of replicas."""
+"""The requests and answers by which a write or a read reaches a quorum of replicas.
+
+A write pushes a key's items to the shard's replicas, and each replica acknowledges them once they are on its disk. A
+read asks each replica for its items of the key. Every request names its sender's *epoch*: the version of the placement
+of shards on nodes. A *dot* is the id of one write, and ``number`` is always a shard's number.
+"""
 
 from __future__ import annotations
 

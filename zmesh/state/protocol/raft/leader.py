@@ -1,4 +1,7 @@
-"""The leader's role: it accepts entries, replicates its log to the others, and decides what is committed."""
+"""The leader's role: it accepts entries, replicates its log to the others, and decides what is committed.
+
+"The paper" and "the thesis" are the two descriptions of Raft that ``node.py`` cites.
+"""
 
 from __future__ import annotations
 
@@ -241,7 +244,8 @@ class Leader:
                 del self.peers[peer.name]
                 continue
             if peer.state is PeerState.REPLICATE and peer.next <= self.state.log.base_index:
-                # The peer was away for so long that its window would never open again.
+                # The next entry for this peer has been compacted while the peer did not answer. Its window of
+                # unanswered messages would never open again, so start over with a probe.
                 peer.probe(peer.match + 1)
             self._send_heartbeat(peer)
             if peer.in_flight:
@@ -257,7 +261,10 @@ class Leader:
             self._send_position(peer)
 
     def _send_position(self, peer: Peer) -> None:
-        """Name the last entry that was sent, behind those in flight. The peer rejects this if any was lost."""
+        """Send an empty ``Append`` that names the last entry sent to the peer, to find out whether any was lost.
+
+        The message is ordered after the entries in flight, so the peer rejects it only if it lacks that entry.
+        """
         peer.commit = self.state.commit
         self.state.effects.append(Send(peer.name, self._empty_append(peer, peer.next - 1), bool(peer.in_flight)))
 
@@ -481,9 +488,11 @@ class Leader:
             self._answer_reads(now)
 
     def _ask_majority(self, now: float) -> bool:
-        """Ask only as many voters as a majority needs, in turn. Returns False if too few are certain to be idle.
+        """Ask only as many voters to confirm the leadership as a majority needs, the least recently asked first.
 
-        These questions replace the heartbeats, so that regular renewals of leases add few messages to an idle group.
+        Returns False if that is not possible, for example because too few voters are *idle*: they have the whole log,
+        and have answered the last question. These questions replace the heartbeats, so that regular renewals of leases
+        add few messages to an idle group.
         """
         configuration = self.state.configuration
         last_index = self.state.log.last_index

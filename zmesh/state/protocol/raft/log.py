@@ -1,4 +1,9 @@
-"""The state that all roles of a node share: ``RaftState``, with the log in memory and the state of the disk."""
+"""The state that all roles of a node share: ``RaftState``, with the log in memory and the state of the disk.
+
+The log in memory may be ahead of the disk, because writes run in the background. Each write has a number, its *token*,
+and an entry is *stable* once its write has finished. The *hard state* is the node's term and vote. "The paper" is the
+Raft paper, which ``node.py`` cites.
+"""
 
 from __future__ import annotations
 
@@ -220,7 +225,10 @@ class RaftState:
         return timeout_s
 
     def election_factor(self, now: float) -> float:
-        """The factor for that timeout while there is no leader. It grows with delays, and with failed elections."""
+        """Return the factor that stretches the election timeout while there is no leader.
+
+        It grows with observed delays, and with failed elections: those are the terms after the log's last entry.
+        """
         return max(self.slowdown.factor(now), min(self.term - self.log.last_term, Slowdown.MAX_FACTOR))
 
 

@@ -394,7 +394,8 @@ class Raft:
         if is_granted:
             state.vote = sender
             if state.urgent_attempts:
-                # Two writes and two messages are needed before the candidate can be heard as the leader.
+                # Lengthen the next timeout by two steps of the backoff. The candidate needs two disk writes and two
+                # messages before this node can hear from it as the leader.
                 state.urgent_attempts += 2
             self.become_follower(now, term)
         state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, False))
@@ -550,8 +551,9 @@ class Follower:
         self._agreed = max(self._agreed, previous + count_entries(message.batches))
         if min(message.commit, self._agreed) > state.commit:
             state.commit_to(min(message.commit, self._agreed))
-            # The leader follows a lone write with its commit index, and an answer would only repeat the last one. The
-            # message may also be a heartbeat, so the next one is answered in any case.
+            # After a single write, the leader sends the new commit index in an empty message. An answer would only
+            # repeat the previous one, so it is skipped. That message may also serve as a heartbeat, so two answers in a
+            # row are never skipped.
             has_news = is_new_round or min(self._agreed, state.disk.stable) > self._reported
             if self._may_skip_answer and not message.batches and not has_news:
                 self._may_skip_answer = False

@@ -2,6 +2,9 @@
 
 Raft relies on each member to keep its term, its vote and its log. An older copy of its disk looks like a member that is
 only behind. But other members have heard of starts and of entries that the copy lacks (docs/spec/09-raft.md, 7).
+
+A *start* is one run of a member's process. For example, a member reaches entry 900 during its start 5, and tells the
+others. If it returns with a disk on which start 5 ended at entry 700, or never happened, that disk is an older copy.
 """
 
 from __future__ import annotations
@@ -57,12 +60,14 @@ class RollbackDetector:
         self._others = {other: history for other, history in stored.items() if other != name}
         self._term_at_start = term
         self._index_at_start = last_index
+        # This becomes true if the log on the disk is behind this member's own saved history.
         self.is_log_older = False
         self._own: History = ()
         if history := stored.get(name):
             *earlier, last = history
             self.is_log_older = last.term > term or last.entries > last_index
-            # The last start may have come further than it has stored here, and have reported that to the others.
+            # The previous run may have advanced after it last saved its history, and may have told the others. So take
+            # its final position from the log itself.
             self._own = (*earlier, DiskPosition(last.start, term, last_index))
         self.has_begun = False
 
@@ -97,7 +102,12 @@ class RollbackDetector:
         return position.term > self._term_at_start or position.entries > self._index_at_start
 
     def merge(self, sender: str, table: Mapping[str, History]) -> None:
-        """Take the later histories. Of two that contradict each other keep the earlier: it proves the rollback."""
+        """Merge the histories of other members from ``sender``'s table.
+
+        A reported history replaces the known one if it extends it. If neither covers the other, that member's disk was
+        rolled back, and the history from before the rollback must be kept as evidence. So the reported history is then
+        taken only if it comes from a third member, and ends with an earlier start.
+        """
         for name, reported in table.items():
             known = self._others.get(name)
             if name == self._name or (known is not None and covers(known, reported[-1])):

@@ -34,7 +34,7 @@ class AuthorizedStore(StrongStore):
         self.compacts_by_age = store.compacts_by_age
         self.on_absence = store.on_absence
         self._store = store
-        # Only members of the Raft group check the keys of leases.
+        # Only a member of the Raft group knows which keys a lease has, so no lease is checked here.
         self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())
 
     @property

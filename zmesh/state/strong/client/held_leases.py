@@ -1,4 +1,9 @@
-"""Keeps a node's leases alive, in the Raft store or in etcd, and tells their holders when one is lost."""
+"""Keeps a node's leases alive, in the Raft store or in etcd, and tells their holders when one is lost.
+
+A *lease* is a time limit in the store, on which a lock, an election or a session depends. It expires unless it is
+renewed within its ttl. A *queued* lease only keeps a place in the queue for a lock. A *named* lease holds something
+whose loss must be reported promptly (``HeldLeases.name``).
+"""
 
 from __future__ import annotations
 
@@ -175,7 +180,10 @@ class HeldLeases:
                         await self._has_changed.wait()
 
     def _update_polled(self, answered_at: float) -> None:
-        """Among many leases, poll those of waiters only when they are due. A long queue would slow down every tick."""
+        """Move leases between ``_polled`` and ``_deferred``. ``answered_at`` is when a renewal sent now would return.
+
+        If there are many leases, a queued one is polled only once it is due, or a long queue would slow every tick.
+        """
         are_few = len(self._held) <= RENEWED_TOGETHER
         while self._deferred:
             renew_at, number = self._deferred[0]
@@ -204,8 +212,9 @@ class HeldLeases:
     def _is_over(self, number: int, now: float, is_waiting: bool) -> bool:
         """Whether to give a lease up.
 
-        A holder is told at once. A candidate keeps its place a little longer if a renewal may still succeed. A lease
-        that waits for a lock lasts until a renewal fails, because queueing again would slow the store further.
+        A named lease is given up as soon as it may have expired. Any other lease gets ``ASK_S`` longer while a renewal
+        is unanswered (``is_waiting``). A queued lease is kept until a renewal fails, because queueing again would slow
+        the store further.
         """
         lease = self._held[number].lease
         if lease.is_queued and self._failure is None:

@@ -120,10 +120,12 @@ class StrongClient(StrongStore):
         self._watches = watches
         self._session: _Session | None = None
         self._opening = asyncio.Lock()
-        # Every command takes a slot, and ``asyncio.Semaphore`` would cost a tenth of a write's CPU time.
+        # A command holds one of the ``IN_FLIGHT`` slots while it runs. The slots are counted by hand, because
+        # ``asyncio.Semaphore`` would cost a tenth of a write's CPU time.
         self._free_slots = IN_FLIGHT
         self._slot_waiters: deque[asyncio.Future[None]] = deque()
-        self._queued_calls = 0  # They wait for a slot, or have just got one. No later call may overtake them.
+        # This counts the calls that wait for a slot, or have just got one. No later call may overtake them.
+        self._queued_calls = 0
         self._entering = asyncio.Semaphore(MAX_ENTERING)
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
@@ -139,7 +141,8 @@ class StrongClient(StrongStore):
     async def _fail_for_absence(self) -> None:
         """Raise ``MinorityPartition``, unless the store is back after one iteration of the event loop."""
         self._requests.check_open()
-        # As a side effect, this asks for a new store, which the owner of a restored authority may have allowed.
+        # Listing the members also requests the creation of a store if there is none. An operator may have allowed a new
+        # store when restoring the root CA key.
         self._requests.members()
         # A program that retries in a loop must give the node a chance to find the store.
         await asyncio.sleep(0)
@@ -207,6 +210,7 @@ class StrongClient(StrongStore):
             return await self._execute_in_session(command, deadline)
 
     async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: RequestDeadline) -> Result:
+        """Number a command in this node's session, send it, and return its result. Opens a session if needed."""
         if self._free_slots and not self._queued_calls:
             self._free_slots -= 1
         else:
@@ -235,6 +239,8 @@ class StrongClient(StrongStore):
                     await asyncio.sleep(SESSION_RETRY_S)
                     continue
                 session.end()
+                # A command that was sent only once has had no effect, and is retried in a new session. If it was sent
+                # more often, an earlier copy may have been applied.
                 if request.sent > 1:
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
