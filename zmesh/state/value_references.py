@@ -27,9 +27,9 @@ PieceBatch = tuple[list[bytes], Values]
 
 # Values above this size move to the disk. A reference takes a tenth of this in memory.
 MAX_INLINE_BYTES: Final = 4 * KIB
-# One transaction writes about this much of values, so that the log's writes never wait long.
+# One transaction writes about this many bytes of values, so that writes of the log never wait long.
 BATCH_BYTES: Final = 4 * KIB * KIB
-# One transaction writes about this much of pieces, which the event loop encodes in some milliseconds.
+# One transaction writes about this many bytes of snapshot pieces, which the event loop encodes in a few milliseconds.
 BATCH_PIECE_BYTES: Final = 64 * KIB
 
 
@@ -76,7 +76,10 @@ def references_in(message: object) -> list[ValueReference]:
 
 
 class _StoredPiece(Piece, frozen=True):
-    """A piece on the disk. Its large values are empty, and each has (number, size, digest) under its position."""
+    """A piece of a snapshot as it is stored on the disk, with b"" in place of each large value.
+
+    ``references`` maps the position of each such value (see ``_map_values``) to its (number, size, digest).
+    """
 
     references: dict[int, tuple[int, int, bytes]] = msgspec.field(default_factory=dict)
 
@@ -99,7 +102,7 @@ class ValueIndex:
         self._references: WeakValueDictionary[int, ValueReference] = WeakValueDictionary()
 
     def add(self, value: bytes, new_values: Values) -> Any:
-        """Return a reference for a large value, and add that to ``new_values``. Return any other value unchanged."""
+        """Return a reference to a large value, and put the value in ``new_values``. Return others unchanged."""
         if not is_movable(value):
             return value
         number = next(self._numbers)

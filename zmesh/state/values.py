@@ -1,4 +1,11 @@
-"""The values of the weak store on a node: the local backend of CRDTs, versioned bytes, and documents."""
+"""The three kinds of values that a node keeps in the weak store.
+
+``LocalCrdt`` is the backend of counters, flags, registers, sets and maps. ``Versioned`` stores bytes with a vector
+clock, and keeps concurrent writes side by side as *siblings*. ``Document`` shares a Yjs document.
+
+All three store their data as *items* under a key in a shard. Each item is identified by a *dot*: the id of the replica
+that wrote it, and that replica's counter.
+"""
 
 from __future__ import annotations
 
@@ -206,6 +213,7 @@ class PartsView:
             self._changes = shard.follow(self._key, self._kind)
         now_ms = self._wall_ms()
         changed = self._changes.take()
+        # Rebuild the cache if the changes are unknown, or if the heap of expiries is mostly outdated entries.
         if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.FEW:
             self._read_all(shard.items(self._key), now_ms)
         else:
@@ -288,10 +296,11 @@ Policy = Resolution | Merge
 
 
 class ReadClock(dict[str, int]):
-    """The ``vector_clock`` of a value that zmesh has returned. It remembers what was last written on that basis.
+    """The ``vector_clock`` of a value that zmesh has returned. It remembers the last write that was based on it.
 
-    Two readers of a value get equal states, even with the same ``agent_id``. Only the identity of their clocks tells
-    their concurrent writes from the successive writes of one reader.
+    Successive writes of one reader must replace each other, while the writes of two readers are concurrent. But two
+    readers of a value get equal states, and may even use the same ``agent_id``. So each read gets its own clock object,
+    which tells the readers apart.
     """
 
     def __init__(self, *counters: Any) -> None:
@@ -371,7 +380,12 @@ class Versioned:
         return self._state_of(key, item)
 
     def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
-        """The values that the same agent has written on this node, and from the same read if the state is from one."""
+        """Return the dots of this writer's own earlier values, which a write of ``state`` replaces.
+
+        If ``state`` comes from a read, that is the last write based on the same read. Otherwise it is the values that
+        the same agent has written on this node. Without an agent id, the program's own clock entries must also show
+        that ``state`` is later.
+        """
         basis = state.vector_clock
         if isinstance(basis, ReadClock):
             last = basis.written.get((node, state.agent_id))
@@ -447,7 +461,7 @@ def is_replica_id(name: str) -> bool:
 
 
 def _is_counted_up(clock: dict[str, int], item: CrdtItem) -> bool:
-    """Whether the program's own entries place a write with this clock after an item."""
+    """Whether ``clock`` is later than the item's clock, judging only by the entries that the program maintains."""
     steps = [clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)]
     return any(steps) and min(steps) >= 0
 
@@ -584,6 +598,7 @@ class Document:
                 "are replicated: reopen the document, and make the change in smaller parts"
             )
         shard = self._store.shard(self._use)
+        # Collect the stored updates that fit into one. If there are many, the new item replaces them all.
         merged = dict[Dot, bytes]()
         size = 0
         for dot, earlier in self._updates(shard).items():

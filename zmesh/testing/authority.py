@@ -1,7 +1,8 @@
-"""The authority of a simulated mesh, on its first host, and the policy as each host keeps it.
+"""The certificate authority of a simulated mesh, and each host's copy of its rulings.
 
-Signatures are real, and so is all that decides which policy counts. Until there is a policy, nodes say nothing of
-rulings, as those of earlier versions do.
+A *ruling* is a signed decision of the authority. In a simulation, the only rulings are policies, and the first host
+signs them. The signatures are real, and so is the code that decides which policy applies. Until a policy exists,
+heartbeats carry no digest of rulings, like those of earlier zmesh versions.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from zmesh.testing.world import Host, World
 
 
 def mesh_id_of(mesh: str) -> str:
-    """A simulated mesh is known by its name."""
+    """Derive the id of a simulated mesh from its name."""
     return hashlib.blake2b(mesh.encode(), digest_size=16).hexdigest()
 
 
 def signing_seed_of(mesh: str) -> bytes:
-    """Of the root CA key, which is no secret here."""
+    """Derive the seed of the root CA key from the mesh's name. The key need not be secret in a simulation."""
     return hashlib.blake2b(mesh.encode(), digest_size=32).digest()
 
 
 class SimulatedAuthority(Authority):
-    """Signs policies, and certifies nobody."""
+    """An authority that signs policies, but issues no certificates."""
 
     def __init__(self, world: World, mesh: str) -> None:
         self._world = world
@@ -39,12 +40,12 @@ class SimulatedAuthority(Authority):
         self.mesh_id = mesh_id_of(mesh)
 
     def names(self) -> set[str]:
-        """Every host may join."""
+        """Return the names of all hosts, because every host may join."""
         return {host.identity for host in self._world.hosts.values()}
 
 
 def rulings_of(host: Host, mesh: str) -> Rulings:
-    """What this host has stored of the authority's rulings: at once, and safe from a power cut."""
+    """Return the rulings that a host has stored. They bypass its simulated disk, so a power cut loses none."""
     if host.rulings is None:
         host.rulings = Rulings(mesh_id_of(mesh), signing_public_of(signing_seed_of(mesh)))
     rulings: Rulings = host.rulings
@@ -52,7 +53,7 @@ def rulings_of(host: Host, mesh: str) -> Rulings:
 
 
 def administration_of(host: Host, mesh: str) -> Administration:
-    """What signs for the first host."""
+    """Return the ``Administration`` with which the first host signs policies."""
     return Administration(SimulatedAuthority(host.world, mesh), rulings_of(host, mesh), [host.identity])
 
 
@@ -71,7 +72,7 @@ class SimulatedRulings:
 
     @property
     def known_digest(self) -> int:
-        """The digest of what this host has, even while its heartbeats say nothing of rulings."""
+        """The digest of this host's rulings. Unlike ``digest``, it is also available before there is a policy."""
         return self._rulings.digest
 
     def data(self) -> tuple[bytes, ...]:
@@ -83,13 +84,13 @@ class SimulatedRulings:
         return new_rulings
 
     def refresh(self) -> tuple[bytes, ...]:
-        """What was signed on this host since the last call."""
+        """Return the rulings that were signed on this host, and have not been announced yet."""
         before = self._announced
         self._announced = self.data()
         return tuple(data for data in self._announced if data not in before)
 
     def policy(self) -> PolicyOrder | None:
-        """The newest that this host has heard of."""
+        """Return the newest policy that this host knows, or None."""
         return self._rulings.policy.order if self._rulings.policy is not None else None
 
     def revocation_of(self, certificate: bytes) -> str:

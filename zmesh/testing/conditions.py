@@ -567,8 +567,9 @@ DIGEST_BYTES = 16
 class Trace:
     """A fingerprint of everything that happened: equal fingerprints mean equal runs.
 
-    Each event adds its time and its number in the order of scheduling. What a message says shows in the events that it
-    causes; a *full* trace also adds the text of every message. ``numbers`` is appended to directly, for speed.
+    Each event adds its time and its sequence number. The content of a message is normally not added, and affects the
+    fingerprint only through the events that it causes. A *full* trace also adds the text of every message. For speed,
+    callers append to ``numbers`` directly.
     """
 
     def __init__(self) -> None:

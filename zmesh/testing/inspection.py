@@ -1,6 +1,8 @@
-"""``inspect_node``: what a running node holds at this moment, for tests and for people who look for a fault.
+"""``inspect_node`` takes a snapshot of a running node's internal state, for tests and for debugging.
 
-Tests read this instead of private attributes, so that the code behind it can be rearranged.
+The snapshot is plain data. For example, ``inspect_node(network).links["desk"].unacknowledged`` counts the messages that
+the peer "desk" has not acknowledged. Tests read snapshots instead of private attributes, so that the node's code can be
+rearranged without breaking them.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ Tasks, ``sleep``, ``timeout``, queues, locks and task groups work as usual. Sock
 refused, since they would reach out of the simulation. ``run_in_executor``, and so ``to_thread``, calls the function at
 once. The owner of the loop calls ``run_ready`` after each input, and at ``next_deadline``.
 
-Tasks and futures hash to numbers of their own. By default they hash to their addresses, which differ from process to
-process, and asyncio keeps them in sets: a ``TaskGroup`` cancels its tasks in the order of one.
+The hash of a task or future is its sequence number on this loop. The default hash is the object's address, which
+differs between processes. That would make runs unrepeatable, because asyncio keeps tasks in sets: a ``TaskGroup``, for
+example, cancels its tasks in the order of a set.
 """
 
 from __future__ import annotations
@@ -252,7 +253,7 @@ class VirtualLoop(_Loop):
         return self._is_closed
 
     def close(self) -> None:
-        """Stop for good, without running any ``finally``: that is what a crash is."""
+        """Stop permanently. As in a crash, no ``finally`` block of a task runs."""
         self._is_closed = True
         self._ready.clear()
         self._timers.clear()
@@ -325,9 +326,9 @@ class _Task(asyncio.Task[T]):
 
 # -- coroutines of killed programs -------------------------------------------------------------------------------------
 
-# A killed program runs no further. But Python closes a coroutine when it collects it, which runs its ``finally``
-# blocks. They may await something, which is an error then, or ask for a loop and get one of the real world. So all
-# coroutines are closed deliberately when their world is over and nothing that they do can matter.
+# A killed program must run no further. But when Python collects a suspended coroutine, it runs the coroutine's
+# ``finally`` blocks. If those await something, that is an error, and if they ask for the running loop, they may get a
+# real one. So the coroutines are kept until the simulation is over, and ``bury`` then closes them.
 
 
 # The ``finally`` blocks of one coroutine may await this often while it is being closed.

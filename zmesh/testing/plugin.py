@@ -1,12 +1,12 @@
-"""For pytest: the fixture ``local_mesh``, and tests in the simulation, once for each seed.
+"""The pytest plugin, which provides the fixture ``local_mesh`` and runs simulated tests once for each seed.
 
-``pytest_plugins = ["zmesh.testing.plugin"]`` in a conftest.py switches it on. A test that takes the fixture
-``simulation`` runs once for each of the seeds of ``@pytest.mark.simulated(seeds=20)``; ``--zmesh-seeds`` and
-``--zmesh-first-seed`` change which. A coroutine function directs the scenario: ``asyncio.sleep`` in it takes simulated
-time.
+Enable it with ``pytest_plugins = ["zmesh.testing.plugin"]`` in a conftest.py. A test that takes the fixture
+``simulation`` runs once per seed. ``@pytest.mark.simulated(seeds=20)`` sets the number of seeds, and the options
+``--zmesh-seeds`` and ``--zmesh-first-seed`` choose other seeds. An async test runs on the virtual clock, so
+``asyncio.sleep`` in it takes simulated time.
 
-Other plugins run coroutine functions too, in real time: pytest-asyncio, anyio, pytest-trio. They look for them after
-collection. So a simulated test becomes a plain function as soon as it is collected.
+pytest-asyncio, anyio and pytest-trio look for async tests after collection, and would run them in real time. To prevent
+that, this plugin wraps each simulated async test in a plain function as soon as the test is collected.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ FIXTURES: Final = frozenset(("simulation", "cut", "lose", "pause", "resume", "ki
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """``--zmesh-seeds`` and ``--zmesh-first-seed``."""
+    """Add the options ``--zmesh-seeds`` and ``--zmesh-first-seed``."""
     group = parser.getgroup("zmesh simulation")
     group.addoption(
         "--zmesh-seeds", type=int, help="number of seeds for each simulated test; overrides the test's own number"
@@ -60,24 +60,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The marker."""
+    """Register the marker ``simulated``."""
     config.addinivalue_line("markers", "simulated(seeds=10): run the test in the simulator, once per seed")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """One test for each seed."""
+    """Parametrize each test that uses ``simulation`` with its seeds."""
     if "simulation" not in metafunc.fixturenames:
         return
     marker = metafunc.definition.get_closest_marker("simulated")
-    said = _seeds(metafunc.definition.nodeid, marker) if marker is not None else DEFAULT_SEEDS
-    count = metafunc.config.getoption("--zmesh-seeds") or said
+    default_count = _seeds(metafunc.definition.nodeid, marker) if marker is not None else DEFAULT_SEEDS
+    count = metafunc.config.getoption("--zmesh-seeds") or default_count
     first = metafunc.config.getoption("--zmesh-first-seed")
     seeds = range(first, first + count)
     metafunc.parametrize("simulation", seeds, indirect=True, ids=[f"seed{seed}" for seed in seeds])
 
 
 def _seeds(test: str, marker: pytest.Mark) -> int:
-    """What ``@pytest.mark.simulated(seeds=20)`` says, or ``simulated(20)``."""
+    """Return the number of seeds in ``@pytest.mark.simulated(seeds=20)`` or ``simulated(20)``."""
     given = [*marker.args, *marker.kwargs.values()]
     if len(given) > 1 or marker.kwargs.keys() - {"seeds"} or not all(isinstance(each, int) for each in given):
         pytest.fail(f"{test}: write @pytest.mark.simulated(seeds=20), with the number of seeds", pytrace=False)
@@ -160,16 +160,16 @@ def heal(simulation: Simulation) -> Callable[[], None]:
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
     """Let coroutine functions that take ``simulation`` run on the virtual clock."""
-    made = yield
-    for item in made if isinstance(made, list) else [made]:
+    collected = yield
+    for item in collected if isinstance(collected, list) else [collected]:
         is_simulated = isinstance(item, pytest.Function) and "simulation" in item.fixturenames
         if is_simulated and inspect.iscoroutinefunction(item.obj):
             item.obj = _directed(item, item.obj)
-    return made
+    return collected
 
 
 def _directed(item: Any, test: Callable[..., Any]) -> Callable[..., None]:
-    """A function that runs the coroutine function ``test`` of ``item``. It is a method where ``test`` is one."""
+    """Wrap an async test in a plain function that runs it in simulated time. A method stays a bound method."""
 
     @functools.wraps(test)
     def run(*instance: object, **arguments: Any) -> None:
@@ -190,10 +190,10 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     if inspect.ismethod(function) and request.instance is not None:
         function = function.__func__.__get__(request.instance)
     world = request.getfixturevalue("simulation").world
-    own = inspect.signature(function).parameters
+    parameters = inspect.signature(function).parameters
 
     def set_up(**arguments: Any) -> Any:
-        made = function(**{name: value for name, value in arguments.items() if name in own})
+        made = function(**{name: value for name, value in arguments.items() if name in parameters})
         if not is_generator:
             return direct(world, made)
         request.addfinalizer(lambda: direct(world, _finish(made)))

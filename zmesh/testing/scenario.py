@@ -1,9 +1,12 @@
 """A scenario is one simulated run as plain data: its network, its clocks and its faults, drawn from a seed.
 
-``Subject`` is what is tested, ``Settings`` says what it must endure, ``run_trial`` runs one scenario of it.
+A ``Subject`` is the system under test, and its ``Settings`` list the faults that it must tolerate. ``run_trial`` runs
+one scenario in two phases. First the faults occur, while checkers watch for safety violations. Then all faults are
+healed, and the subject must converge within a time limit.
 
-Scenarios are drawn by swarm testing (Groce et al., 2012): a seed first draws which kinds of faults exist in it at all,
-then how often they come, then the faults. Faults that are always present can hide bugs that need one to be absent.
+Scenarios are generated as in swarm testing (Groce et al., 2012). The seed first selects a subset of the kinds of
+faults, then their rate, and then the individual faults. Some bugs appear only when a certain kind of fault is absent,
+so using every kind in every run would hide them.
 """
 
 from __future__ import annotations
@@ -348,13 +351,14 @@ def to_json(scenario: Scenario) -> str:
 
 
 def from_json(text: str) -> Scenario:
-    """What ``to_json`` wrote, perhaps edited. Raises ``msgspec.ValidationError``."""
+    """Parse the JSON that ``to_json`` writes. Raises ``msgspec.ValidationError``."""
     return _decode(text)
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
 
-# A function begins a fault and returns what ends it.
+# Each kind of fault has a function in ``KINDS`` that begins the fault. It returns another function that ends the fault,
+# or None if there is nothing to end.
 
 
 class FaultInjector:
@@ -382,7 +386,7 @@ class FaultInjector:
             self._world.at(fault.at, self._begin, fault, self._healings, begin)
 
     def wait_for_long_pauses(self) -> None:
-        """Run the world until no long pause is left: cut short, it would outlast no time limit."""
+        """Run the world until all long pauses are over. They must outlast timeouts, so ``heal`` must not end them."""
         while self._long_pauses:
             self._world.run_until(
                 max(self._world.now, *(pause.at + pause.for_s for pause in self._long_pauses.values()))
@@ -399,7 +403,7 @@ class FaultInjector:
             host.start_again()
 
     def _with_copy(self, fault: Fault) -> Begin:
-        """Have the disk copied ``amount`` seconds before the fault, or now if that is over."""
+        """Prepare an ``old_disk`` fault: copy the disk ``amount`` seconds before it, or now if that time has passed."""
         world = self._world
         files = dict[str, bytes]()
         copied_at = max(world.now, fault.at - max(fault.amount, 0.0))
@@ -429,12 +433,12 @@ class FaultInjector:
 
 
 def rest_of(world: World, some: tuple[str, ...]) -> tuple[str, ...]:
-    """All the other hosts."""
+    """Return the names of all hosts that are not in ``some``."""
     return tuple(name for name in world.hosts if name not in some)
 
 
 def _sides(world: World, names: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """All hosts on the machines of these, and the other hosts."""
+    """Split the hosts into those that share a machine with one of ``names``, and all others."""
     inside = tuple(dict.fromkeys(host.name for name in names for host in world.machine(name)))
     return inside, rest_of(world, inside)
 
@@ -482,7 +486,7 @@ def _pause(world: World, fault: Fault) -> End:
 
 
 def _long_pause(world: World, fault: Fault) -> End:
-    """A pause that ``FaultInjector`` lets nothing cut short."""
+    """Pause a host. ``FaultInjector`` recognizes this function, and keeps the host paused for the full time."""
     return _pause(world, fault)
 
 
@@ -520,7 +524,7 @@ def _old_disk(world: World, fault: Fault, files: Mapping[str, bytes] | None = No
 
 
 def _disk_full(world: World, fault: Fault) -> End:
-    """Only ``amount`` bytes are left."""
+    """Fill the host's disk, so that only ``amount`` bytes are free."""
     disk = world.host(fault.hosts[0]).disk
     disk.conditions.capacity_bytes = disk.used_bytes + int(fault.amount)
     return lambda: setattr(disk.conditions, "capacity_bytes", None)
@@ -568,7 +572,7 @@ def _partition(world: World, fault: Fault) -> End:
 
 
 def _bridge(world: World, fault: Fault) -> End:
-    """Cut the other hosts named off from those not named; only the first host still reaches both sides."""
+    """Partition ``hosts[1:]`` from the hosts that the fault does not name. ``hosts[0]`` still reaches both sides."""
     half, _ = _sides(world, fault.hosts[1:])
     _, others = _sides(world, fault.hosts)
     return _in_force(world, *between(half, others))

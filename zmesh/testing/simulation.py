@@ -1,4 +1,9 @@
-"""A world for tests of programs: start them on hosts, let things go wrong, wait for what must hold."""
+"""Runs asyncio programs on simulated hosts, so that a test can inject faults and wait for conditions.
+
+A *program* is a coroutine function that takes a ``Place``, its interface to its host. The test itself is another
+coroutine, the *director*, which ``direct`` runs. The director uses a ``Simulation`` to start programs and to inject
+faults. Simulated time passes while the director waits.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +25,8 @@ from zmesh.testing.loop import VirtualLoop, bury
 from zmesh.testing.scenario import Draw, Fault, FaultInjector, draw_faults, rest_of
 from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation, SimulationFailure, World
 
-# Programs written with asyncio, in the simulation: on hosts, and as the director of a scenario.
-#
-# Each run of a program has a loop of its own, on the clock of its host: it is paused, slowed and killed like any
-# other process. A killed program runs no further, not even its ``finally`` blocks.
+# Each run of a program has its own event loop, which uses the clock of its host. So the program can be paused, slowed
+# down and killed like any other process. A killed program runs no further, not even its ``finally`` blocks.
 
 # This makes pytest show the frames of users' tests and programs, and hide those of this module.
 __tracebackhide__ = True
@@ -54,7 +57,8 @@ class Place:
     def network(self) -> AgentNetwork:
         """An ``AgentNetwork`` that is not joined yet: join it, or use it with ``async with``."""
         if self._network is None:
-            # A seed decides everything: no variable of the machine that simulates may have a say. No file is touched.
+            # The seed alone must determine the run, so the settings ignore the real machine's environment variables.
+            # The home directory is never accessed.
             settings: dict[str, Any] = {"mesh": "simulated", "node_id": self._host.identity, "home": "/simulated"}
             self._network = AgentNetwork(NetworkConfig(**PLAIN_SETTINGS | settings), self.planes)
         return self._network
@@ -137,7 +141,7 @@ class CoroutineProcess(Process):
         self._run()
 
     def next_deadline(self) -> float | None:
-        """Internal. The earlier of the loop's and the network's."""
+        """Internal. Return the next deadline of the event loop or of the node, whichever is earlier."""
         first = self.loop.next_deadline()
         second = self._environment.next_deadline()
         if first is None:
@@ -163,7 +167,7 @@ class CoroutineProcess(Process):
             self._failed("its main coroutine raised", error)
 
     def _failed(self, message: str, error: BaseException | None) -> None:
-        """Remember the failure; raising it here would be lost while the interpreter collects garbage."""
+        """Record a failure for ``_run`` to raise. This may be called during garbage collection, which drops errors."""
         self._failures.append((message, error))
 
     def _run(self) -> None:

@@ -84,17 +84,19 @@ class Crash:
 class CommitLog:
     """A file of records with group commit. ``records`` are those that it had when it was opened.
 
-    A group is one write: its length, a checksum, its records. It is committed once the file is synced. Opening cuts off
-    what follows the last whole group. It also syncs the file, since a process that was killed between write and sync
-    leaves records that a power-off may still take away. Raises ``JournalError`` if the disk fails meanwhile.
+    All records that are waiting form a *group*, which is written at once, with its length and a checksum. The group is
+    committed when the file has been synced. If a commit fails, all submissions behind it fail too, because they may
+    depend on the lost records.
 
-    If a commit fails, all that is queued behind it fails too: it may depend on what is missing now.
+    Opening the log truncates any incomplete group at its end. It also syncs the file, because a process that was killed
+    between a write and its sync leaves records that a power failure could still destroy. Opening raises
+    ``JournalError`` if the disk fails.
     """
 
     syncs_when_opened: ClassVar[bool] = True
 
     def __init__(self, host: Host, name: str, owner: Host | None = None) -> None:
-        """``host`` runs the log, which is on the disk of ``owner``, or on its own."""
+        """Open the file ``name`` for the process on ``host``. It is on the disk of ``owner``, by default ``host``."""
         disk = (owner or host).disk
         self.crash: Crash | None = None
         self._host = host
@@ -369,11 +371,11 @@ class SimulatedMemberDisk:
         if truncate_from:
             self._entries = {index: entry for index, entry in self._entries.items() if index < truncate_from}
         if entries:
-            follows = 1 + max(self._entries, default=self._snapshot_point.index)
+            expected = 1 + max(self._entries, default=self._snapshot_point.index)
             # As in a real file, the first entries of an empty log may overlap the snapshot.
-            if not self._entries and first <= follows <= first + len(entries):
-                follows = first
-            check(first == follows, f"expected to store Raft log entry {follows} next, but got entry {first}")
+            if not self._entries and first <= expected <= first + len(entries):
+                expected = first
+            check(first == expected, f"expected to store Raft log entry {expected} next, but got entry {first}")
         for index, (term, kind, data) in enumerate(entries, first):
             self._entries[index] = term, EntryKind(kind), data
 
@@ -398,7 +400,7 @@ class SimulatedMemberDisk:
     def _replace(self, record: list[Any], pieces: list[bytes]) -> None:
         """Replace the snapshot.
 
-        A log without the snapshot's last entry is older or of another history, and is cleared.
+        A log that lacks the snapshot's last entry is too short or has diverged, and is cleared.
         """
         point = _from_record(record)
         present = self._snapshot_point
@@ -529,8 +531,8 @@ SHARDS_NAME: Final = "shards"
 class SimulatedShardsDisk:
     """The file of the weak store's shards, on the simulated disk.
 
-    The first record has the file's random id. Each further one is ``[shard, context, rows]``. With None for the rows,
-    it drops the shard. With None for the shard, it has the marker in place of the context.
+    The first record has the file's random id. After it, ``[shard, context, rows]`` changes a shard, ``[shard, context,
+    None]`` drops a shard, and ``[None, marker, None]`` replaces the ``DiskMarker``.
     """
 
     def __init__(self, host: Host, node_id: str, call: Callable[..., object]) -> None:
@@ -618,7 +620,7 @@ MESSAGES_NAME: Final = "messages"
 
 
 class RecordingConnection(sqlite3.Connection):
-    """A database in memory. ``changes`` are the statements that make it again."""
+    """An in-memory database that records its writing statements in ``changes``, so that they can be replayed."""
 
     def __init__(self) -> None:
         # The connection of a killed program is closed by whichever thread collects it as garbage.
@@ -647,7 +649,8 @@ class RecordingConnection(sqlite3.Connection):
 class SimulatedJournal:
     """The ``MessageJournal`` of a simulated node. Raises ``JournalError`` if the disk is full, or fails.
 
-    The tables are those of a real node, in memory. What changes them is on the simulated disk.
+    The journal has the same SQLite tables as a real node's, but in memory. The SQL statements that change them are
+    logged on the simulated disk, and replayed at the next start.
     """
 
     def __init__(self, host: Host, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> None:

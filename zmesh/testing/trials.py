@@ -1,4 +1,9 @@
-"""Many trials of a subject: on all cores, replayed, reported, saved, and shrunk to the smallest that fails."""
+"""Runs many simulated trials, and helps to investigate those that fail.
+
+A *trial* runs one scenario against a *subject*, the system under test (see ``scenario.py``). ``soak`` runs the trials
+of many seeds on all cores. ``replay`` repeats seeds in separate processes, to check that they are deterministic.
+``shrink`` reduces a failing scenario to a smaller one that fails in the same way.
+"""
 
 from __future__ import annotations
 
@@ -196,7 +201,7 @@ def run_seed(subject: str, seed: int) -> TrialRow:
 
 
 def hide_warnings() -> None:
-    """Nodes warn of every fault that a seed injects. Handlers that the program has set up still get the warnings."""
+    """Keep the warnings about injected faults off stderr. Handlers that the program has set up still get them."""
     logging.getLogger("zmesh").addHandler(logging.NullHandler())
 
 
@@ -215,7 +220,7 @@ def _rows(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Ite
 
 def _rows_of_pool(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Generator[TrialRow]:
     chunks = iter([seeds[start : start + CHUNK] for start in range(0, len(seeds), CHUNK)])
-    # Spawned, not forked: a child that begins with its parent's threads and locks is a source of hangs.
+    # Processes are spawned, because a forked child inherits its parent's locks, and may hang on them.
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), hide_warnings) as pool:
         waiting: list[Future[list[TrialRow]]] = []
         try:
@@ -411,7 +416,7 @@ class _Search:
 
 
 def _end_earlier(outcome: Outcome) -> Iterator[Scenario]:
-    """Drop what had not begun when it failed, and try half of the time."""
+    """Propose shorter scenarios, which end just after the failure, just after the last fault, or halfway."""
     scenario = outcome.scenario
     last = max((fault.at for fault in scenario.faults), default=0.0)
     for end in (outcome.ended_at + SLACK_S, last + SLACK_S, scenario.fault_s / 2):
@@ -421,24 +426,29 @@ def _end_earlier(outcome: Outcome) -> Iterator[Scenario]:
 
 
 def _fewer_nodes(outcome: Outcome) -> Iterator[Scenario]:
+    """Propose scenarios without the last host."""
     scenario = outcome.scenario
     if scenario.nodes <= 1:
         return
-    left = names_of(scenario.nodes - 1)
-    yield replace(scenario, nodes=len(left), faults=_among(scenario.faults, left))
+    remaining = names_of(scenario.nodes - 1)
+    yield replace(scenario, nodes=len(remaining), faults=_among(scenario.faults, remaining))
     # The failure may need the faults of the last host, so each other host gets them in turn.
     if scenario.nodes > 2:
         last = names_of(scenario.nodes)[-1]
-        for name in left:
+        for name in remaining:
             renamed = []
             for fault in scenario.faults:
                 hosts = tuple(name if host == last else host for host in fault.hosts)
                 renamed.append(replace(fault, hosts=hosts))
-            yield replace(scenario, nodes=len(left), faults=_among(tuple(renamed), left))
+            yield replace(scenario, nodes=len(remaining), faults=_among(tuple(renamed), remaining))
 
 
 def _fewer_hosts(outcome: Outcome) -> Iterator[Scenario]:
-    """Let faults hit fewer hosts. One that needs two raises with less, which is another failure and so rejected."""
+    """Propose scenarios in which one fault affects one host fewer.
+
+    A fault that needs two hosts then raises an exception. That failure has another signature, so the proposal is
+    rejected.
+    """
     faults = outcome.scenario.faults
     for index, fault in enumerate(faults):
         if len(fault.hosts) <= 1:
@@ -449,7 +459,7 @@ def _fewer_hosts(outcome: Outcome) -> Iterator[Scenario]:
 
 
 def _among(faults: tuple[Fault, ...], names: list[str]) -> tuple[Fault, ...]:
-    """The faults that still have a host."""
+    """Restrict the faults to the hosts in ``names``, and drop each fault that loses all its hosts."""
     reduced = (
         replace(fault, hosts=tuple(dict.fromkeys(host for host in fault.hosts if host in names))) for fault in faults
     )

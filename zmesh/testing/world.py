@@ -1,11 +1,12 @@
 """A simulated world: hosts on a network, under a virtual clock, all decided by one seed.
 
-``World`` runs a queue of events. Each ``Host`` has one program on it, a ``Process``, which gets inputs and sends
-messages through it. ``Network`` carries datagrams, ``Stream`` is a connection, and a ``Checker`` watches what must
-never happen.
+``World`` runs a queue of events. Each ``Host`` runs one ``Process``, which reacts to *inputs*: messages, timeouts and
+callbacks. ``Network`` carries datagrams between hosts, and ``Stream`` simulates a TCP connection. A ``Checker`` looks
+for safety violations. The world's own clock shows the *true time*, from which the hosts' clocks may differ.
 
-The queue is a heap of plain tuples ``(at, order, action, first, second, third)``. ``order`` counts what is scheduled,
-so events of one instant happen in the order in which they were scheduled, and no tuple is compared further.
+The queue is a heap of plain tuples ``(at, order, action, first, second, third)``. At the time ``at``, the world calls
+``action(first, second, third)``. ``order`` is a unique sequence number. So simultaneous events run in the order in
+which they were scheduled, and the heap never compares the remaining fields.
 """
 
 from __future__ import annotations
@@ -161,8 +162,8 @@ class World:
     ) -> Host:
         """Add a host, not started. ``program`` makes a process for each start, ``newer`` after an upgrade.
 
-        ``identity`` is the sender that receivers see, ``address`` where it is found; both are its name if not
-        given.
+        Receivers see ``identity`` as the sender of the host's messages. Other hosts send to its ``address``. Both
+        default to ``name``.
         """
         require(name not in self.hosts, f"the host {name!r} already exists: host names must be unique")
         host = self.hosts[name] = Host(self, len(self.hosts), name, program)
@@ -853,7 +854,7 @@ def _call_back_now(host: Host, _run: int, call: tuple[Callable[..., None], tuple
 
 
 def send_later(host: Host, run: int, message: tuple[Sequence[str], Any, int]) -> None:
-    """Send what a process sent while its input still took time."""
+    """Send a message that was delayed because its process was busy (see ``Host.spend``)."""
     if run == host.run and host.process is not None:
         host.world.network.send(host, *message)
 
@@ -865,7 +866,7 @@ def resume(host: Host, run: int, _: None) -> None:
 
 
 def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
-    """Pass on one input that waited; the next is an event of its own."""
+    """Give the process one input from its inbox, and schedule another event for the next input."""
     if host.inbox is not inbox or host.is_paused:
         return
     if not inbox:
@@ -1003,11 +1004,11 @@ class Network:
         return any(rule.cut and rule.covers(source, target) for rule in self._rules)
 
     def troubled_at(self, name: str) -> float:
-        """When a serious fault of the network last named this host; infinity while one lasts."""
+        """Return when the last serious fault that names this host has ended, or infinity if one is active."""
         return self._troubled_at(lambda rule: name in rule.names)
 
     def pair_troubled_at(self, one: str, other: str) -> float:
-        """When a serious fault last covered a link between these two; infinity while one lasts."""
+        """Return when the last serious fault between two hosts has ended, or infinity if one is active."""
         return self._troubled_at(lambda rule: rule.covers(one, other) or rule.covers(other, one))
 
     def place(self, host: Host, address: str) -> None:

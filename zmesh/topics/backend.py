@@ -105,7 +105,11 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_on_demand(self) -> bool:
-        """An event that is sent ahead would be stale with ``newest``, and in a queue it could go to an idle member."""
+        """Whether the node sends each event only when the subscriber asks for it.
+
+        With ``newest``, an event that was sent ahead could become stale. In a queue group, it would wait here although
+        another member may be idle.
+        """
         return self.newest or self.queue is not None
 
 
@@ -140,8 +144,9 @@ class EventRejection(Struct):
     reason: str
 
 
-# So many empty batches follow a durable event. Taking the first one acknowledges the event, and the second one confirms
-# that. The third one keeps the node from handing another event to a subscriber that is only closing.
+# This many empty batches follow a durable event. By taking the first, the subscriber acknowledges the event. The second
+# tells the subscriber that the node has the acknowledgement. A subscriber that is closing leaves the third untaken,
+# which keeps the node from giving it another event.
 ACKNOWLEDGEMENT_BATCHES: Final = 3
 
 

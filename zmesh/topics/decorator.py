@@ -74,7 +74,10 @@ def subscriber(
 
 
 def subscriber_options_of(value: Any) -> SubscriberOptions | None:
-    """Return None unless the value has ``@zmesh.subscriber``. This triggers no proxy, such as Flask's ``request``."""
+    """Return the options of a function that has ``@zmesh.subscriber``, or None for any other value.
+
+    The lookup is static, so it does not trigger lazy proxies such as Flask's ``request``.
+    """
     if type(value) in (MethodType, staticmethod, classmethod):
         value = value.__func__
     options = inspect.getattr_static(value, SUBSCRIBER_ATTRIBUTE, None)

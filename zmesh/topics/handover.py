@@ -1,7 +1,14 @@
 """Moves a subscription from one process to its successor, so that no event is lost, repeated or reordered.
 
-Both processes are subscribed for a moment, but only one of them handles events. A supervisor orders the steps, and
-carries the predecessor's waiting events to the successor (docs/design/24-workers.md).
+When a worker is reloaded, its old process is the *predecessor*, and its new process the *successor*. Both are
+subscribed for a moment, but only one of them handles events. Their supervisor tells them to perform each
+``HandoverStep``, and carries the predecessor's unhandled events to the successor (docs/design/24-workers.md).
+
+An event that is published during the overlap can reach both processes. So the predecessor also passes on the
+*fingerprints* of its events, and the successor skips its own copies of them.
+
+A subscriber with ``last_values`` or ``newest`` is said to *follow state*. Its successor subscribes as soon as it
+starts, because it needs the current values.
 """
 
 from __future__ import annotations
@@ -26,7 +33,8 @@ from zmesh.topics.local import join_when_allowed
 
 logger = logging.getLogger("zmesh.topics")
 
-# Publishers send durable events only a few ahead, so a subscriber has finished them once it was idle for this long.
+# Publishers send only a few durable events ahead, so more may be waiting even if the mailbox is empty. A subscriber
+# counts as finished once it has been idle for this long.
 IDLE_S: Final = 0.25
 # A backlog of durable events delays a reload by at most this long.
 MAX_DURABLE_S: Final = 20.0
@@ -216,7 +224,8 @@ class Handover:
             self.kept = None
         messages = [event.message() for event in events]
         if messages and follows_state(self.subscription):
-            # Of two copies, this subscriber's own one counts, because it comes after the retained values.
+            # If both processes have received an event, keep this subscriber's copy, because that is ordered after the
+            # retained values.
             own = self._mailbox.take_waiting()
             received = set(map(_fingerprint, own))
             messages = [*(each for each in messages if _fingerprint(each) not in received), *own]
@@ -233,7 +242,11 @@ class Handover:
             await self._agent.leave_group(self.subscription.topic)
 
     async def _stop_following(self, timeout_s: float) -> Remainder:
-        """Finish the running events, and return the others. A paused mailbox would leave some at the publishers."""
+        """Perform ``PAUSE`` for a subscriber that follows state: finish the running events, and return the others.
+
+        The mailbox keeps running, and ``set_aside`` collects its events. If it were paused, publishers would hold some
+        events back.
+        """
         runtime = self._node.plane.runtime
         if self._pause_timer is not None:
             self._pause_timer.cancel()
@@ -279,7 +292,11 @@ class Handover:
         return Remainder(events, [*self.handled, *map(_fingerprint, waiting)])
 
     async def _wait_until_idle(self, timeout_s: float) -> None:
-        """Wait for ``timeout_s``, or longer while durable events that no other member can take are being handled."""
+        """Wait until the subscriber has been idle for ``IDLE_S``, or until ``timeout_s`` has passed.
+
+        Outside a queue group, no other member can take the durable events. So each one that is handled restarts the
+        timeout, up to a total of ``MAX_DURABLE_S``.
+        """
         clock = self._node.plane.runtime.clock
         began = busy_at = progress_at = clock()
         delivered = self._mailbox.delivered

@@ -1,4 +1,11 @@
-"""``LocalTopics``: the backend of topics on a node, for its own program, its clients and its frontends."""
+"""``LocalTopics``: the backend of topics on a node, for its own program, its clients and its frontends.
+
+Typed topics are built on the byte-level groups of agents. Each subscription gets an agent that joins the topic's group,
+and the messages in that agent's mailbox are returned in batches.
+
+In this file, a *loop* is a subscription that a program iterates over, as in ``async for event in events``. A *served
+subscriber* is a function with ``@zmesh.subscriber``. A *gap* is a place where events were dropped.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +52,8 @@ BATCH_BYTES: Final = 256 * 1024
 QUEUE_LIMIT: Final = 1000
 # A durable subscription that has lost its zmesh-node retries until that node is back. This delay paces the retries.
 NO_JOURNAL_DELAY_S: Final = 0.25
-# A slow loop may never suspend. It pauses this long with each report, so that its node can talk to the publishers.
+# A slow subscriber may never yield to the event loop. So each of its progress reports sleeps this long, which lets the
+# node talk to the publishers.
 PROGRESS_PAUSE_S: Final = 0.01
 _PACKED: Final = Encoding.PACKED
 
@@ -86,10 +94,13 @@ class LocalTopics:
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
     def append_to_frame(self, batch: PublishBatch) -> bool:
-        """Publish a client's plain events without waiting. If this returns False, the rest remains in ``batch``.
+        """Publish a client's plain events without waiting. Returns whether all of them were published.
 
-        The events leave together, when the event loop next runs. ``Agent.publish`` would send the first ones in a frame
-        each, because it cannot know that more follow. An event that needs a check of the policy is among the rest.
+        If not, the unpublished events remain in ``batch``. That happens, for example, at an event that needs a check of
+        the policy.
+
+        The events leave together when the event loop next runs. ``Agent.publish`` would send each of the first events
+        in a frame of its own, because it cannot know that more follow.
         """
         agent = self._reference.agent
         node = self._reference.node()
@@ -166,6 +177,8 @@ class LocalTopics:
             await join(node, agent, options)
             yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:
+                # The generator resumes after an empty batch only when the subscriber asks for more (see
+                # ``EventBatch``).
                 if is_on_demand:
                     yield EventBatch()
                 message = await reader.next_message()
@@ -241,7 +254,10 @@ def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
 
 
 def report_stalls(node: NodeParts, mailbox: Mailbox, subscriber: str) -> None:
-    """Have a subscriber reported under this description if it stops. It is never ended: it may only be slow."""
+    """Have the node report a stalled subscriber under the name ``subscriber``.
+
+    The subscription is never ended for that, because the subscriber may only be slow.
+    """
     mailbox.subscriber = subscriber
     mailbox.stuck_after_s = min(mailbox.stuck_after_s, node.config.hang_timeout_s or mailbox.stuck_after_s)
 
@@ -254,7 +270,8 @@ async def join(
     ``function`` is the qualified name of a decorated subscriber, which a deploy may update.
     """
     agent.is_lasting = options.durable
-    # A client before 0.8 tells only the name of its script. Each pattern of a loop counts as a function of its own.
+    # A loop has no function name, so build one from its command and its pattern. A client older than 0.8 sends no
+    # command, and is identified by the name of its script.
     script, _, _ = options.program.partition("[")
     if command := options.command or script:
         function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]

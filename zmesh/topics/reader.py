@@ -14,7 +14,11 @@ _Outcome = EventBatch | Exception | None
 
 
 class AsyncBatchStream(BatchStream):
-    """Advances a generator on demand in a task of its own, so that a reader who gives up does not cancel it."""
+    """Reads batches from an async generator, one for each request of the reader.
+
+    The generator runs in its own task. If ``receive`` awaited the generator directly, a timeout or a cancellation would
+    close it, and so end the subscription.
+    """
 
     def __init__(self, batches: AsyncGenerator[EventBatch]) -> None:
         self._demand = asyncio.Event()
@@ -47,6 +51,7 @@ class AsyncBatchStream(BatchStream):
 async def _advance(
     batches: AsyncGenerator[EventBatch], demand: asyncio.Event, outcomes: asyncio.Queue[_Outcome]
 ) -> None:
+    """Put each batch into ``outcomes``, and wait for ``demand`` before fetching the next one."""
     try:
         async with aclosing(batches):
             async for batch in batches:

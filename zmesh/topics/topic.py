@@ -158,6 +158,7 @@ class Topic(Generic[T]):
         options = RETAIN if retain else PLAIN
         if durable or sealed or ttl_s is not None or self._header != "":
             options = self._options(value, retain, durable, sealed, ttl_s)
+        # If the caller is itself reading this topic, tell the node which subscription it reads.
         reading = _READING.get()
         if reading is not None and not durable and matches(reading.topic, self.name):
             options = replace(options, reader=reading.agent_id)
@@ -179,6 +180,7 @@ class Topic(Generic[T]):
         await self._backend.publish(self.name, b"", key, CLEAR)
 
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
+        """Build the options for publishing ``value``, including the header that names its classes."""
         header = self._header
         cls: type = type(value)
         if self._reader.type.annotation is Any:
@@ -401,7 +403,7 @@ class Subscription(Generic[T]):
         return None
 
     async def _report_progress(self) -> None:
-        """Tell the node that the reader is working. It would otherwise take a slow reader of a batch for stalled."""
+        """Tell the node that the reader is still working through a batch, so that it does not count as stalled."""
         try:
             await self._backend.report_progress(self._agent_id)
         finally:

@@ -1,8 +1,13 @@
 """Incoming connections that do not use ZeroMQ: their admission, and the order of their frames.
 
-The data plane's frames may arrive over Unix sockets and over TLS (``unix_sockets.py``, ``tls.py``). This module has the
-common part, after a node has proved its identity. ZeroMQ's ZAP handler decides whether the node is admitted, and is
-asked again regularly. When a node switches from ZeroMQ, its frames are read in the order in which it sent them.
+Frames may also arrive over Unix sockets and TLS (``unix_sockets.py``, ``tls.py``). This module has what both need once
+the peer has proved its key.
+
+The node's ZAP (ZeroMQ Authentication Protocol) handler decides whether that key is admitted. The handler is asked again
+regularly, so that a revoked or expired node loses its connection.
+
+A peer that switches from ZeroMQ to such a connection sends the same random number, a *marker*, over both. The new
+connection pauses until the marker has arrived over ZeroMQ, so frames are read in the order in which they were sent.
 """
 
 from __future__ import annotations
@@ -24,8 +29,10 @@ from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
-RECHECK_S: Final = 1.0  # the admission of at most a tenth of all connections is checked again each time
-RECHECK_ROUNDS: Final = 10  # between two checks of one connection
+# Admissions are rechecked in rounds, at this interval. Each round covers about a tenth of the connections.
+RECHECK_S: Final = 1.0
+# Each connection is rechecked once in this many rounds.
+RECHECK_ROUNDS: Final = 10
 LISTENERS: Final = {
     "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
     "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
@@ -60,7 +67,8 @@ class ZapClient:
         self._waiting[number] = answered
         question = (b"", ZAP_VERSION, number, ZAP_DOMAINS[2].encode(), address.encode(), b"", b"CURVE", public_key)
         self._socket.send_multipart(question, NOBLOCK)
-        self._loop.call_soon(self._read)  # the descriptor is edge-triggered
+        # Schedule a read, because the send may have consumed the socket's edge-triggered event.
+        self._loop.call_soon(self._read)
 
     async def answer(self, public_key: bytes, address: str) -> str:
         """Ask, and wait for the answer."""
@@ -107,8 +115,9 @@ class IncomingConnections:
         self.heard = plane_state.names
         self.expelled = plane_state.expelled
         self.zap = ZapClient(context, loop)
-        self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
-        # The round from which each connection is due for a recheck, the longest waiting first.
+        # Each node's admitted connections are listed from the oldest to the newest.
+        self.by_node: dict[str, list[IncomingConnection]] = {}
+        # This maps each connection to the round in which its recheck is due. The longest waiting one comes first.
         self._all: dict[IncomingConnection, int] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
@@ -121,11 +130,12 @@ class IncomingConnections:
             self._recheck_timer = self.loop.call_later(self._until_next_round_s(), self._recheck)
 
     def _until_next_round_s(self) -> float:
-        """Rounds coincide with the node's idle checks, so that both need only one wake-up."""
+        """Return the delay until the next round, which is aligned with the node's idle checks to share a wake-up."""
         idle_check_at = self._plane_state.idle_check_at
         if idle_check_at is None:
             return RECHECK_S
-        early_s = 2 * TIMER_STEP_S  # a timer that fires early must not cause a second round
+        # This margin keeps a timer that fires early from causing a second round.
+        early_s = 2 * TIMER_STEP_S
         return (idle_check_at - time.monotonic() - early_s) % RECHECK_S + early_s + TIMER_STEP_S
 
     def close(self) -> None:
@@ -173,11 +183,13 @@ class IncomingConnections:
         """Close the connections of nodes whose certificate has expired or was revoked."""
         self._recheck_timer = None
         self.start()
-        # Close those of all revoked nodes, even silent ones, because their names may soon belong to other keys.
+        # Close the connections of all revoked nodes, even silent ones, because their names may soon belong to other
+        # keys.
         for node_id in [each for each in self.by_node if each in self.expelled]:
             for connection in self.by_node[node_id][:]:
                 connection.end()
-        # ZAP requests wake the control thread. With a long idle interval they are batched, and still sent in time.
+        # Each ZAP request wakes the control thread. So a node with a long idle interval skips rounds, and then does the
+        # work of several at once, including the rechecks that would become due while it skips the next ones.
         self._round += 1
         self._skipped += 1
         if self._skipped < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
@@ -208,7 +220,8 @@ class IncomingConnection(ABC):
         "is_open",
         "node_id",
     )
-    transport_name: ClassVar[str]  # one of ``LISTENERS``
+    # Each subclass sets this to its key in ``LISTENERS``.
+    transport_name: ClassVar[str]
 
     def __init__(self, connections: IncomingConnections, descriptor: int, address: str) -> None:
         """``descriptor`` is the socket's file descriptor, and ``address`` the client's address."""
@@ -216,10 +229,13 @@ class IncomingConnection(ABC):
         self._descriptor = descriptor
         self._address = address
         self.is_open = True
-        self.node_id = ""  # set when the node is admitted
+        # The name is empty until the node is admitted.
+        self.node_id = ""
         self._public_key = b""
-        self._marker = 0  # the last one received over ZeroMQ
-        self._waits_for = 0  # a marker; nothing is read until it arrives
+        # This marker was the last to arrive over ZeroMQ.
+        self._marker = 0
+        # Reading is paused until this marker arrives over ZeroMQ. With 0, no marker is awaited.
+        self._waits_for = 0
         connections.opened(self)
 
     def _admit(self, node_id: str, public_key: bytes) -> None:

@@ -21,16 +21,17 @@ class Proxy(Protocol):
     """Connects this node to others through their relays. Safe on any thread."""
 
     def endpoint_for(self, host: str, port: int) -> str:
-        """A local endpoint that leads there. Raises ``OSError``."""
+        """Return a local endpoint that forwards to this port of a relayed node. Raises ``OSError``."""
 
     async def call(self, host: str, port: int) -> socket.socket:
-        """A new connection that leads there. Raises ``OSError``."""
+        """Open a connection to this port of a relayed node. Raises ``OSError``."""
 
 
 class NetworkPath(Struct, frozen=True):
     """How connections to a peer are made. When it changes, they are all replaced."""
 
-    # The member that forwards the connections. The peer's host is then a name that only the proxy knows.
+    # This names the member that forwards the connections, if any. The peer's host is then a name that only the proxy
+    # knows.
     relay: str = ""
     proxy: Proxy | None = None
     # This number grows with each change of this node's network.
@@ -61,8 +62,8 @@ class ControlAddress(Struct, frozen=True):
     path: NetworkPath = DIRECT
 
 
-# The interfaces that carry the frames of the data plane: sockets, or a simulated network.
-# All are used on the event loop's thread, and call back there.
+# The following interfaces carry the frames of the data plane, over sockets or a simulated network. All of them are used
+# on the event loop's thread, and run their callbacks there.
 
 
 class Transport(Protocol):
@@ -102,8 +103,9 @@ class FrameReceiver(Protocol):
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Handle a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        An attachment may be any buffer. A memoryview is of memory that is reused once no view refers to it. Returns
-        True as a hint that further frames should be read before the loop runs the tasks that this frame has woken.
+        The *attachment* is bulk data that travels beside the frame, and may be any buffer. If it is a memoryview, its
+        memory is reused once no view refers to it. Returns True as a hint that further frames should be read before the
+        loop runs the tasks that this frame has woken.
         """
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
@@ -222,11 +224,11 @@ class SharedPlaneState:
         self.keys: dict[bytes, None] = {}
         # The interval of the node's checks while it is idle. See ``zmesh.base.process.timers``.
         self.idle_interval_s = 1.0
-        # The time of any one idle check, by ``time.monotonic``.
+        # One idle check happens at this ``time.monotonic``. Other timers align themselves with it.
         self.idle_check_at: float | None = None
         # The event loop increments this at least once per idle interval, unless a handler blocks it.
         self.loop_ticks = 0
-        # The loads of agents. Each value is replaced as a whole.
+        # These are the loads of this node's agents. The tuple is always replaced as a whole.
         self.own_loads: Loads = ()
         # The loads of other nodes' agents, by node. Only the control thread writes them.
         self.loads: dict[str, Loads] = {}

@@ -30,10 +30,10 @@ KIB: Final = 1024
 SLOTS: Final = ((24 * KIB, 256), (96 * KIB, 64), (MAX_PART_BYTES + 64 * KIB, 8))
 # The memory begins with one flag byte for each slot, which is 1 while the slot is in use.
 _FLAGS_BYTES: Final = 4096
-# The offset of a slot's contents. Some CPUs copy at a twentieth of their speed if the target begins 1 to 31 bytes
-# after the source, relative to their 4 KiB pages (measured on AMD EPYC with 64 KiB: 35 us instead of 1.7). Python's
-# large objects begin at a multiple of 16, mostly at 48. So this offset is different, and the large part of a frame
-# comes first.
+# A slot's contents begin at this offset. Some CPUs copy at a twentieth of their speed if the target begins 1 to 31
+# bytes after the source, relative to their 4 KiB pages (measured on AMD EPYC with 64 KiB: 35 us instead of 1.7). The
+# data of Python's large objects begins at a multiple of 16 within a page, mostly at 48. So this offset is far from 48,
+# and the large part of a frame is written first, where it gets this offset.
 _MARGIN_BYTES: Final = 1024
 _SIZES: Final = tuple(size for size, count in SLOTS for _ in range(count))
 _OFFSETS: Final = tuple(_FLAGS_BYTES + sum(_SIZES[:slot]) + _MARGIN_BYTES for slot in range(len(_SIZES)))

@@ -329,6 +329,7 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             # The lengths continue in the next TLS record.
             continue
         end = _LENGTHS_BYTES + data_bytes
+        # In the common case, the decrypted data is exactly one frame without an attachment.
         if data_bytes and not attachment_bytes and end == len(rest):
             data = rest[_LENGTHS_BYTES:]
             rest = b""

@@ -1,8 +1,11 @@
 """The disk of a Raft replica: a ``ReplicaFile``, or a disk of the simulator.
 
-``ReplicaDisk`` carries out the Raft machine's write effects in the background. ``ReplicaStorage`` is its location, with
-the small files beside it from which a node notices that it has lost its log. ``DiskBackedStore`` moves the store's
-contents between memory and either disk. ``tables.py`` has the SQL.
+A replica stores its log, its *hard state* (term and vote) and a snapshot, which is split into *pieces*. Large values
+are stored separately, and the snapshot holds only references to them.
+
+``ReplicaDisk`` performs the writes that the Raft machine requests, in the background. ``ReplicaStorage`` is the disk's
+location. It also manages the small files beside the disk, from which a node notices that it has lost its log.
+``DiskBackedStore`` moves the store's contents between memory and the disk. ``tables.py`` has the SQL.
 """
 
 from __future__ import annotations
@@ -85,7 +88,10 @@ class ReplicaDisk(Protocol):
         """Mark the stored data as not to be used, until ``reset``. Raises ``JournalError``."""
 
     def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
-        """Write the hard state and entries in one transaction. The headroom is the room kept for other files."""
+        """Write the hard state and entries in one transaction.
+
+        ``may_use_headroom`` lets the write use the free disk space that is normally reserved for other files.
+        """
 
     def store_piece(self, effect: StorePiece, data: bytes, values: Values) -> None:
         """Write a piece of the leader's snapshot, packed as ``data``, with its large values."""
@@ -164,6 +170,7 @@ class DiskBackedStore:
             self._adopt(packer)
 
     def _adopt(self, packer: SnapshotPacker) -> None:
+        """Replace large values in the store with references to the copies that have just been written to the disk."""
         while packer.changed:
             self.store.adopt(packer.changed.pop())
 
@@ -256,7 +263,10 @@ class ReplicaStorage(Protocol):
         """As ``erase``, but keep the data under another name, where an operator can still find it."""
 
     def read_histories(self) -> bytes | None:
-        """What ``write_histories`` has stored. This and the following methods block, and raise ``KeystoreError``."""
+        """Return the data that ``write_histories`` has stored.
+
+        The methods for the histories and the founder marker block, and raise ``KeystoreError``.
+        """
 
     def write_histories(self, data: bytes) -> None:
         """Store what this node remembers of the members' disks."""
@@ -266,7 +276,7 @@ class ReplicaStorage(Protocol):
         """Where ``write_founder_marker`` writes, for messages to the user."""
 
     def read_founder_marker(self) -> bytes:
-        """The group of ``write_founder_marker``, or b""."""
+        """Return the group id that ``write_founder_marker`` has stored, or b""."""
 
     def write_founder_marker(self, group_id: bytes) -> None:
         """Record that this machine has created the group. The marker outlasts the node's files."""

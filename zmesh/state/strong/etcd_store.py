@@ -1,8 +1,11 @@
 """Strong keys in an etcd 3 that the user runs, through its JSON gateway (docs/design/12-etcd.md).
 
-``EtcdStore`` implements ``StrongStore``, as the client of the mesh's own Raft group does. Below it are the guards,
-which ensure that a transaction takes effect once, and the layout of a mesh's keys in etcd.
-``zmesh/base/http/etcd_client.py`` has the requests and messages.
+``EtcdStore`` implements ``StrongStore``, as the client of the mesh's own Raft group does. A mesh has two kinds of keys
+in etcd. The strong key ``config`` is stored as ``zmesh/MESH-ID/keys/config``. The keys under ``zmesh/MESH-ID/guards/``
+are *guards*, which ensure that a retried transaction takes effect only once.
+
+etcd counts as *absent* when requests are failing, and a check with a generous timeout has failed too. Calls then fail
+quickly. ``zmesh/base/http/etcd_client.py`` has the requests and messages.
 """
 
 from __future__ import annotations
@@ -94,8 +97,9 @@ SIZE_METRIC: Final = b"etcd_mvcc_db_total_size_in_bytes"
 SIZE_IN_USE_METRIC: Final = b"etcd_mvcc_db_total_size_in_use_in_bytes"
 # New work may fill this fraction of the quota. The rest is for running jobs, cancellations and locks.
 USABLE_QUOTA: Final = 0.9
-# The quota applies to etcd's whole file, in which large values leave gaps: 15% with values of 100 KB. Free pages beyond
-# this ratio come from a compaction, and etcd reuses them.
+# The quota applies to etcd's whole file, in which large values leave gaps: 15% with values of 100 KB. So the file's
+# size counts as used, but only up to this multiple of the live data. Any further free pages come from a compaction, and
+# etcd reuses them.
 MAX_FRAGMENTATION: Final = 1.25
 # A call waits this long for a sign that an absent etcd is back.
 GLANCE_S: Final = 0.25
@@ -569,6 +573,7 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
 
 
 def _changes(operations: Sequence[Operation], read: Read) -> bool:
+    """Whether any of ``operations`` writes or deletes a key that ``read`` covers."""
     changed = [operation.key for operation in operations if isinstance(operation, Put | Delete)]
     if isinstance(read, Range):
         return any(key.startswith(read.prefix) for key in changed)

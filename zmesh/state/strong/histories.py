@@ -1,4 +1,12 @@
-"""``HistoryExchange``: stores and exchanges the histories that reveal a replica whose disk was rolled back."""
+"""``HistoryExchange`` stores and exchanges the histories that reveal a replica whose disk was rolled back.
+
+A Raft member's *history* lists its recent starts, and how far its log got. Each member keeps a *table* of all members'
+histories, and attaches it to some of its Raft messages. If a member learns that the others remember more of its history
+than its own disk does, that disk was rolled back, for example to a snapshot of a virtual machine.
+
+The member's *floor* is saved with the table. A member that began with an empty log votes only for candidates whose logs
+reach the floor (see ``replica_lifecycle.py``).
+"""
 
 from __future__ import annotations
 
@@ -52,7 +60,8 @@ class _TableVersion(NamedTuple):
 class HistoryExchange:
     """Does the I/O for one member's ``RollbackDetector``: saves its table, and attaches that to Raft messages.
 
-    Other members hear of this start only after it is on the disk. Otherwise a crash would look like a rollback.
+    The other members are told that this member has started only after the start is recorded on its disk. Otherwise a
+    crash would look like a rollback.
     """
 
     def __init__(

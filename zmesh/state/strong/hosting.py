@@ -292,6 +292,7 @@ class ReplicaHost:
         self._leaderless_since = inf if is_led else min(self._leaderless_since, now)
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
+        # Start each needed replica that no node is running, but give better hosts time to take it first.
         free = [name for name in self._stored if self._is_free(name) and self._may_host(own, name)]
         self._free_since = {name: self._free_since.get(name, now) for name in self._needed(now, free)}
         for name, since in self._free_since.items():
@@ -324,18 +325,18 @@ class ReplicaHost:
         if not may_take_over(own, self._own) and not self.names:
             self._stored = [self._own] if storage.exists() else []
             return
-        near = [
+        local_nodes = [
             # A node may create a replica and release it between two scans. ``placement.hosts`` then looks unchanged,
             # but ``record.version`` has increased.
             (name, record.incarnation, record.version)
             for name, record in placement.on_machine_of(own).items()
         ]
-        if (near, placement.hosts) != self._scanned_for:
+        if (local_nodes, placement.hosts) != self._scanned_for:
             # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
             with suppress(KeystoreError):
                 self._home = storage.of_all_nodes()
                 self._stored = [name for name, each in self._home.items() if each.exists()]
-                self._scanned_for = near, placement.hosts
+                self._scanned_for = local_nodes, placement.hosts
 
     def is_stored(self, name: str) -> bool:
         """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
@@ -562,6 +563,8 @@ class ReplicaHost:
         The message is dropped if the sending replica no longer runs on ``node_id``.
         """
         placement = self._placement.current
+        # Accept the message if ``node_id`` is a known host of the sending replica. Also accept it if the sender is that
+        # node's own replica, and no node has announced that replica yet.
         if (message.sender not in self.hosted and node_id in placement.hosts_of(message.sender)) or (
             message.sender == node_id and node_id not in placement.hosts
         ):

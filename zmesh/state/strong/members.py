@@ -57,19 +57,23 @@ from zmesh.state.strong.voters import (
 
 logger = logging.getLogger("zmesh.strong")
 
-SHORTLIST_S: Final = 2.0  # A large mesh changes all the time, so changes of nodes without a replica wait this long.
+# A large mesh changes all the time. So when nodes without a replica change, the list of candidates is recomputed at
+# most once in this time.
+SHORTLIST_S: Final = 2.0
 # Every request to create the store has this ticket.
 BOOTSTRAP_TICKET: Final = 0
 # Requests to create the store are sent at this interval.
 SEEK_S: Final = 0.5
-# If the others need that, a leaving voter tries for this long to give up its vote. It polls in the steps below.
+# If the remaining voters would have no majority, a voter that shuts down tries for ``GIVE_UP_VOTE_S`` to hand its vote
+# over. It checks the progress every ``GIVE_UP_STEP_S``.
 GIVE_UP_VOTE_S: Final = 3.0
 GIVE_UP_STEP_S: Final = 0.02
-# A leaving voter first waits for two heartbeats, in which nodes that are stopped together with it decline the vote.
+# A leaving voter first waits for two heartbeats. Nodes that are being stopped at the same time can then announce that
+# they do not want the vote.
 HESITATION_S: Final = 0.5
 # A node that may not hold the store asks at this interval whether the group still needs it.
 ERASE_S: Final = 1.0
-# After this time it reports an incident, whose source is ``STRONG_STORE``.
+# If that node still has its replica after this time, it reports an incident, whose source is ``STRONG_STORE``.
 ERASE_LATE_S: Final = 30.0
 STRONG_STORE: Final = "Raft store"
 # A voter announces its shutdown in a key with this prefix and its name. The value is its incarnation.
@@ -121,8 +125,9 @@ class GroupFounder:
     def seek(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
 
-        If no node can create it, ask all others in turn: they may know members that this node cannot reach. Workers
-        leave both to their supervisor: if they asked each other, a slow start would connect every pair of them.
+        If no node can create the store, ask all other nodes in turn: they may know members that this node cannot reach.
+        Worker processes are never asked, because their supervisor answers for the machine. If workers asked each other,
+        a slow start would connect every pair of them.
         """
         now = self._clock()
         if now < self._seek_at or not self._has_met():
@@ -420,7 +425,11 @@ class GroupDeparture:
         return self._host.has_heir(member)
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
-        """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
+        """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
+
+        Several voters may shut down at once. So each announces its shutdown in the store, and does not count on the
+        others that have done so.
+        """
         voters = list(replica.status().configuration.electorate)
         if not self._selector.successors():
             return
@@ -431,6 +440,7 @@ class GroupDeparture:
         while member in voters:
             leaving = [member, *await self._leaving_members(wait_s)]
             staying = [name for name in self._selector.trusted_successors(replica, voters) if name not in leaving]
+            # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
             if not set(staying).issubset(voters) and self._clock() < hesitates_until:
@@ -468,7 +478,7 @@ class GroupDeparture:
             self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE)
 
     async def _erase_when_removed(self, hosted: HostedReplica) -> None:
-        """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
+        """Delete a replica that the policy forbids, once another leader has committed the replica's removal."""
         late_at = self._clock() + ERASE_LATE_S
         # The removal was first seen in this term, when the log ended at this index. It is final once that is committed.
         removal_term = None

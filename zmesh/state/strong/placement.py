@@ -177,6 +177,7 @@ class ReplicaPlacement:
         """
 
         def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
+            """Return a sort key that is lowest for the best candidate of a machine."""
             name = record.node_id
             return (
                 not may_hold(self.host_of(name)),

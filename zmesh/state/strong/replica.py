@@ -77,8 +77,8 @@ ROOM_S: Final = 1.0
 FAILED_S: Final = 1.0
 # One iteration of the event loop applies this many entries, which takes about ten milliseconds.
 APPLIED_AT_ONCE: Final = 1024
-# A snapshot is due only after one new entry for every so many keys. Otherwise, writes would slow down as the store
-# grows.
+# A snapshot is due only when the log has at least ``number of keys / KEYS_PER_ENTRY`` new entries. A snapshot writes
+# every key, so writes would otherwise slow down as the store grows.
 KEYS_PER_ENTRY: Final = 4
 # Under a light load, the log would grow for many minutes until a snapshot is due. So it is also checked at intervals.
 LOG_CHECK_S: Final = 30.0
@@ -88,12 +88,13 @@ MAX_WRITE_AMPLIFICATION: Final = 4
 # A snapshot is due if the log and the deleted values exceed both this size and the last snapshot's. This bounds a
 # replica's memory.
 RECLAIMED_BYTES: Final = 24 * 1024 * 1024
-# While that snapshot waits for a follower, large values move to the disk whenever the log has grown by this much.
+# The leader postpones a snapshot while a slow follower still needs the log. Meanwhile, it *spills* large values from
+# memory to the disk whenever the log has grown by this much.
 SPILL_BYTES: Final = 8 * 1024 * 1024
 # The leader checks at this interval whether that follower has caught up.
 POSTPONE_S: Final = 0.2
-# The snapshot stops waiting at this many entries, because small ones stay in memory, and the follower's disk may be
-# full.
+# A snapshot is no longer postponed once the log has this many entries. Small entries cannot be spilled, and the
+# follower may never catch up, for example because its disk is full.
 MAX_POSTPONED: Final = 50_000
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
@@ -303,7 +304,8 @@ class RaftReplica:
             self._arm_timer()
 
     def _send_message(self, effect: Send) -> None:
-        before = self._delayed_sends.get(effect.to) if effect.is_ordered else None
+        """Send a message now, or in a task if it must wait for values from the disk or for an earlier message."""
+        previous_send = self._delayed_sends.get(effect.to) if effect.is_ordered else None
         if self._last_message is not effect.message:
             try:
                 self._last_encoding = encode_raft(effect.message)
@@ -311,11 +313,13 @@ class RaftReplica:
                 # The message has references to payloads on the disk.
                 self._last_encoding = b""
             self._last_message = effect.message
-        if self._last_encoding and (before is None or before.done()):
+        if self._last_encoding and (previous_send is None or previous_send.done()):
             is_election = type(effect.message) in ELECTION
             self._send(effect.to, self._last_encoding, is_election=is_election, is_ordered=effect.is_ordered)
         else:
-            self._delayed_sends[effect.to] = self._tasks.spawn(self._send_after(before, effect), "sending the Raft log")
+            self._delayed_sends[effect.to] = self._tasks.spawn(
+                self._send_after(previous_send, effect), "sending the Raft log"
+            )
 
     async def _send_after(self, before: asyncio.Task[None] | None, effect: Send) -> None:
         encoded = await self._encode([effect.message])
@@ -348,8 +352,9 @@ class RaftReplica:
         done(await self._encode(results))
 
     def _persist(self, effect: Persist) -> None:
-        # A leader whose own write fails steps down. So entries that come again in the same term are on its disk, and
-        # all later commands wait behind them, also those that delete.
+        # A follower that repeats a failed write in the same term may use the reserved disk space. The leader has stored
+        # these entries, or it would have stepped down. All later commands wait behind them, including the deletions
+        # that would free space.
         is_repeated = self._failed_term == self.pending.term and not self.is_leader
         self._file.persist(effect, may_use_headroom=is_repeated)
 
@@ -371,6 +376,7 @@ class RaftReplica:
         self._server.restored()
 
     def _committed(self, effect: Apply) -> None:
+        """Apply committed entries. A long run of entries is split up and queued, to keep the event loop responsive."""
         if not self._backlog and count_entries(effect.batches) <= APPLIED_AT_ONCE:
             self._apply(effect)
             return
@@ -445,7 +451,7 @@ class RaftReplica:
             self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
 
     def _reclaim(self, now: float) -> None:
-        """Begin a snapshot if one is due. While it has to wait for a follower, move large values without it."""
+        """Begin a snapshot if one is due. Otherwise, spill large values to the disk if the log has grown too large."""
         if self._is_storing:
             return
         log_bytes = self.machine.state.log.size_bytes
@@ -484,6 +490,7 @@ class RaftReplica:
         self._tasks.spawn(self.contents.delete_unused(), "deleting large values")
 
     def _snapshot_if_cheap(self, now: float) -> None:
+        """Begin a snapshot early if the store is small compared with the part of the log that could be dropped."""
         min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_PER_ENTRY)
         reclaimable = self.machine.reclaimable_bytes(now, min_entries)
         is_cheap = reclaimable and self.store.used_bytes <= MAX_WRITE_AMPLIFICATION * reclaimable
@@ -506,7 +513,8 @@ class RaftReplica:
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
-            # The traceback's frames have references, which would keep values on a full disk.
+            # The traceback is dropped because its frames refer to large values, which could then not be deleted from a
+            # full disk.
             logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
             self._is_storing = False
@@ -573,8 +581,9 @@ Readable = Callable[[bool], None]
 class PendingRequests:
     """Commands and reads that wait for Raft. Those of the same tick of the event loop go into the machine together.
 
-    Nothing overtakes an entry of the log. So large commands enter it only as fast as they are committed, and a lock
-    waits for one window of them, however many clients write.
+    The log is committed in order, so a small command must wait for all large ones before it. Therefore only about
+    ``WINDOW_BYTES`` of large commands may be uncommitted in the log at a time. That bounds the delay of a small
+    command, such as taking a lock, however many clients write.
     """
 
     def __init__(

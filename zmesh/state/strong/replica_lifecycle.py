@@ -1,8 +1,12 @@
 """The life cycle of a Raft replica: it opens the file, and decides whether the file may vote.
 
-A voter is its log, not its name. A node without a file never votes. A node whose file is damaged, or older than other
-members remember it (``state/protocol/raft/rollback_detection.py``), has the leader remove it, and begins again with an
-empty one. An empty log votes only for logs that reach its *floor*: the end of the leader's log when it was admitted.
+Raft is safe only if a voter remembers its votes and its log. So a node without a file never votes, even if its name is
+among the voters. The same holds if the file is damaged, or is older than the other members remember it. Members detect
+the latter by exchanging *histories* (see ``histories.py``). Such a node asks the leader to remove it from the group,
+and is then *readmitted* with an empty file.
+
+A replica that begins with an empty log has a *floor*: the end of the leader's log when the replica was admitted. The
+replica votes only for candidates whose logs reach that floor.
 """
 
 from __future__ import annotations
@@ -115,7 +119,10 @@ class ReplicaLifecycle:
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
     ) -> None:
-        """Create a member without a replica. ``changed`` reports each change of it, and incidents name ``source``."""
+        """Create a member without a replica.
+
+        ``changed`` is called when the replica starts, stops or is deleted. Incidents about damage name ``source``.
+        """
         self.replica: RaftReplica | None = None
         self._settings = settings
         self._own = settings.own
@@ -213,6 +220,7 @@ class ReplicaLifecycle:
         self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
 
     async def _resume(self) -> None:
+        """Open the existing file and start the replica, which must pass the rollback check before it votes."""
         file = await self._open()
         if self._settings.founder is not None and (file.group_id or self._damage):
             # If this fails, the next start tries again.
@@ -392,8 +400,9 @@ class ReplicaLifecycle:
     async def _recreate(self, replica: RaftReplica | None, group_id: bytes, now_ms: int) -> None:
         """Rewrite the file as a snapshot of a new group, in which this member is the only voter.
 
-        The id changes first. After a crash between the two writes, the replica has no leader, and can recover again. In
-        the other order it would be a sole voter that the members of the old group take for one of their own.
+        The group id is written before the snapshot. After a crash between the two writes, the replica has no leader,
+        and the recovery can be repeated. In the other order, a crash would leave a sole voter that still has the old
+        group's id, so the old members would accept its messages.
         """
         if replica is not None:
             await replica.close()
@@ -420,7 +429,10 @@ class ReplicaLifecycle:
             self._file = None
 
     def retire_if_superseded(self, group_id: bytes) -> bool:
-        """Give up the file if that group has superseded this one, whose leader then adds this node as a new member."""
+        """Set the file aside if a recovery has replaced this replica's group with ``group_id``.
+
+        Returns whether the group was replaced. The new group's leader can then add this node as a new member.
+        """
         if not (self.group_id and supersedes(group_id, self.group_id)):
             return False
         self._superseded_by = group_id
@@ -527,6 +539,8 @@ class ReplicaLifecycle:
         is_only_voter = configuration.electorate == (self._own,)
         if check.heard or is_only_voter:
             check.until = min(check.until, now + CHECK_S)
+        # The check ends when all running members have answered, or ``CHECK_S`` after the first answer. Only a sole
+        # voter may continue without any answer.
         if now >= check.until or (not unheard and (check.heard or is_only_voter) and self._has_met()):
             self._check = None
             self._set_floor(self._histories.floor)
@@ -612,7 +626,10 @@ class ReplicaLifecycle:
 
 
 class _StartCheck:
-    """A member that has started, and neither votes nor follows until others have said what they remember of it."""
+    """The state of the rollback check of a replica that has just started.
+
+    The replica neither votes nor follows a leader until other members have said what they remember of its disk.
+    """
 
     def __init__(self) -> None:
         # Each member's last message waits here until the check has ended.
@@ -622,9 +639,10 @@ class _StartCheck:
 
 
 def _encode_history_request(group_id: bytes) -> bytes:
-    """Encode the question what a member remembers of this disk.
+    """Encode a request for the histories that another member knows.
 
-    On the wire it is a pre-vote for term 0. All versions refuse that, and a member attaches its histories to each vote.
+    On the wire, the request is a pre-vote for term 0. Every zmesh version refuses such a vote, and a member attaches
+    its histories to each answer to a vote request.
     """
     return encode_raft(VoteRequest(group_id, term=0, last_index=0, last_term=0, is_pre_vote=True, is_transfer=False))
 
@@ -635,7 +653,7 @@ def _encode_history_answer(group_id: bytes) -> bytes:
 
 
 def _floor_of(message: Append | SnapshotPiece) -> RaftLogEnd:
-    """How far the leader's log reaches at least, by its first message."""
+    """Return a position that the leader's log is known to reach, judging by the leader's first message."""
     if isinstance(message, Append):
         return RaftLogEnd(message.term, max(message.commit, message.previous_index))
     return RaftLogEnd(message.term, message.point.index)

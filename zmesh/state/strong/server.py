@@ -153,13 +153,14 @@ class StrongServer:
             reply(CommandResults(ticket, encoded))
 
     def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
+        """Renew leases, but reply only after a majority has confirmed that this node still leads."""
         leases = self._leases
         now = self._clock()
         renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
 
         def readable(is_readable: bool) -> None:
-            is_ours = is_readable and leases is not None and self._leases is leases
-            reply(LeasesRenewed(message.ticket, renewed) if is_ours else self._not_leader(message.ticket))
+            is_still_leader = is_readable and leases is not None and self._leases is leases
+            reply(LeasesRenewed(message.ticket, renewed) if is_still_leader else self._not_leader(message.ticket))
 
         self._open_replica.pending.read(readable, is_urgent=False)
 
@@ -218,7 +219,8 @@ class StrongServer:
         status = replica.status()
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
-        # A leader names the old voters until the new ones are in force. An election needs both.
+        # While the voters are changing, a group with a leader reports the old voters. A group without one reports both
+        # the old and the new voters, because an election needs both.
         voters = configuration.electorate
         if status.leader:
             voters = configuration.outgoing or configuration.voters
@@ -311,7 +313,8 @@ class StrongServer:
     def handle_timeout(self, now: float) -> None:
         """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
 
-        A member that is cut off, or was removed without knowing it, would otherwise never report a change.
+        A member that cannot reach the group, or was removed without knowing it, gets no more changes. Ending its
+        watches makes the clients continue them at another member.
         """
         if self._watches is not None and self._is_leaderless(now):
             self._watches.restored(self._open_replica.store)
@@ -337,7 +340,10 @@ class StrongServer:
 
 
 def _within_window(results: Sequence[Result]) -> list[object]:
-    """Defer the results beyond one window before their values are read, so that a burst cannot fill the memory."""
+    """Limit the large values in a reply to about ``WINDOW_BYTES``, so that a burst of reads cannot fill the memory.
+
+    Each further result with a large value is replaced by ``DEFERRED`` and its size, and the client asks for it again.
+    """
     kept: list[object] = []
     room = WINDOW_BYTES
     for result in results:

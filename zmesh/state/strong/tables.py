@@ -40,9 +40,11 @@ _WHOLE: Final = 0
 class RaftLog:
     """The tables of a journal of the kind ``RAFT_FILE``. Creating this blocks. Afterwards, one thread may call it.
 
-    ``snapshots`` writes this node's own snapshots, ``incoming`` the leader's; both read the present one. ``damage`` is
-    the reason why the file must not be used, or "". Writes are ``DependentWrites``: after a failure, all later ones
-    fail too, until the caller knows of every failure.
+    ``snapshots`` writes this node's own snapshots, and ``incoming`` writes those that the leader sends. Either can read
+    the current snapshot. ``damage`` is the reason why the file must not be used, or "".
+
+    Writes are ``DependentWrites``: after one has failed, all later ones fail too, until the caller has been told of
+    every failure.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -61,7 +63,7 @@ class RaftLog:
         return self.damage != ""
 
     def mark_invalid(self, reason: str) -> None:
-        """Mark the file as damaged, for a reason outside of it. Blocks."""
+        """Mark the file as damaged for a reason that its contents do not show, such as a rollback. Blocks."""
         self._journal.run(lambda connection: mark_damaged(connection, [_WHOLE], reason))
         self.damage = reason
 
@@ -108,7 +110,7 @@ class RaftLog:
         self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_plain)
 
     def compact(self, index: int, done: Done[None] | None = None) -> None:
-        """Delete the entries up to ``index`` that the snapshot contains, without hurry."""
+        """Delete the entries up to ``index`` that the snapshot contains. The journal may delay this write."""
 
         def delete(connection: sqlite3.Connection) -> None:
             compact(connection, min(index, _end_of_snapshot(connection)))
@@ -289,8 +291,8 @@ def append(
 ) -> None:
     """Append rows to the log, which must end just before them. An empty log begins after the snapshot.
 
-    It may also begin within the snapshot, if the rows reach the snapshot's end: a write that has failed may be repeated
-    just after a snapshot has overtaken it.
+    If the log is empty, the rows may also begin before the snapshot's last entry, provided that they reach it. That
+    happens when a failed write is repeated just after a snapshot has covered some of its entries.
     """
     first, _, _ = rows[0]
     expected = 0
@@ -442,16 +444,23 @@ def _unpack_hard_state(body: object, checksum: object) -> StoredHardState | None
     if not isinstance(body, bytes) or crc32(body) != checksum:
         return None
     term, commit, vote_bytes, group_bytes = _FIELDS.unpack_from(body)
-    group = _FIELDS.size + vote_bytes
-    node = _FIELDS.size + vote_bytes + group_bytes
-    return StoredHardState(term, body[_FIELDS.size : group].decode(), commit, body[group:node], body[node:].decode())
+    group_start = _FIELDS.size + vote_bytes
+    node_start = _FIELDS.size + vote_bytes + group_bytes
+    return StoredHardState(
+        term,
+        body[_FIELDS.size : group_start].decode(),
+        commit,
+        body[group_start:node_start],
+        body[node_start:].decode(),
+    )
 
 
 # -- snapshots ---------------------------------------------------------------------------------------------------------
 #
-# A new snapshot is written beside the present one, piece by piece, and replaces it in one transaction. After an earlier
-# crash the present one is still there, and the next snapshot deletes the unfinished one. This node's own snapshot and
-# the leader's may be written at the same time, so each has its own numbers, and their pieces never mix.
+# A new snapshot is written beside the present one, piece by piece, and replaces it in one transaction. If the node
+# crashes before that transaction, the present snapshot is still there, and the next snapshot deletes the unfinished
+# one. This node's own snapshot and the leader's may be written at the same time. So that their pieces never mix, the
+# node's own snapshots have the number 1 or 2, and the leader's have 3 or 4.
 
 # A piece is limited to this size, so that other writes never wait long for it.
 MAX_PIECE_BYTES: Final = 1 << 20
@@ -525,8 +534,7 @@ class SnapshotTable:
     def finish(self, last_index: int, last_term: int, configuration: bytes, done: Done[None] | None = None) -> None:
         """Make this the present snapshot, unless the present one is later.
 
-        If the log does not have the snapshot's last entry, it is too short or has another history: then delete all of
-        it.
+        If the log does not have the snapshot's last entry, the log is too short or has diverged, and is deleted.
         """
         snapshot = StoredSnapshot(last_index, last_term, configuration, self._pieces)
         draft = self._draft
@@ -637,8 +645,9 @@ def _checksum(row: int, data: bytes) -> int:
 
 # -- large values ------------------------------------------------------------------------------------------------------
 #
-# They are rows of ``pieces`` too, above those of all snapshots, which share them. The first one raises the file's
-# version, so that a release that would take references for empty values refuses the file.
+# Large values are also rows of the table ``pieces``, with higher row ids than any snapshot's pieces. All snapshots
+# share them. Writing the first large value raises the file's version. An older release, which would mistake the
+# references for empty values, then refuses the file.
 
 # A value's row id is this offset plus its number.
 _VALUES: Final = 1 << 32

@@ -1,4 +1,12 @@
-"""Which nodes hold the Raft store, and which of them vote (docs/design/10-shared-state.md)."""
+"""Decides which nodes hold the Raft store, and which of them vote (docs/design/10-shared-state.md).
+
+A *member* has a replica of the store. It is either a *voter*, which counts towards the majority, or a *learner*, which
+only receives the log. Short-lived voters would take the majority with them when they exit, so most nodes must stay up
+for a *probation* time before they get a vote.
+
+A *spare* node is one that could replace a voter. A node is *relayed* if the voters can reach it only through a relay,
+which makes it a worse voter.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +215,11 @@ class VoterPlan(NamedTuple):
 
 
 class _RelayedNodes:
-    """Which nodes count as relayed. That begins late for a voter, and ends late, so that votes do not flap."""
+    """Tracks which nodes count as relayed, with delays that keep votes from moving back and forth.
+
+    A voter counts as relayed only after ``relayed_s``. A non-voter that becomes directly reachable still counts as
+    relayed for as long as it had been relayed, but at most for ``stay_s``.
+    """
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
@@ -235,7 +247,8 @@ class _RelayedNodes:
     def marked(self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]) -> list[AvailableNode]:
         """Return the nodes with ``is_relayed`` set as it counts now.
 
-        Voters begin to count together, or the last of them would get all votes for a moment.
+        If several voters become relayed, none is marked until all their delays have passed. Otherwise the last of them
+        would briefly look like the only good voter.
         """
         is_due = all(at <= now for at in self._relayed_from.values())
         return [
@@ -330,6 +343,7 @@ class VoterPlanner:
             for name, request in self._requested_counts.items()
             if name in self._up_since
         }
+        # Note how long each returning voter was down, because that determines its probation.
         for node in available:
             if node.name in self._voted:
                 if node.name not in self._up_since:
@@ -340,14 +354,15 @@ class VoterPlanner:
             del self._voted[oldest]
             self._away_s.pop(oldest, None)
         self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
-        names = self._up_since
+        running = self._up_since
         # A member may return while another node leads. Its next outage must not count from the previous one.
-        self._gone_since = {name: since for name, since in self._gone_since.items() if name not in names}
+        self._gone_since = {name: since for name, since in self._gone_since.items() if name not in running}
+        # A node's voter count still applies for ``drop_after_s`` after the node has gone down.
         cutoff = now - self._settings.drop_after_s
         self._requested_counts = {
             name: request
             for name, request in self._requested_counts.items()
-            if request.seen_at > cutoff and name not in names
+            if request.seen_at > cutoff and name not in running
         }
         self._requested_counts |= {
             node.name: _CountRequest(node.voter_count, now) for node in available if node.voter_count
@@ -416,6 +431,7 @@ class VoterPlanner:
         able = [node for node in proven if node.name in present.voters or node.name in ready]
         voters = choose_voters(able, voter_plan, count)
         if not voters and any(name in damaged for name in present.voters):
+            # No node qualifies, but a damaged voter must go. Keep one undamaged voter that is up.
             voters = [node.name for node in fit if node.name in present.voters][:1]
             if not voters:
                 return None
@@ -426,10 +442,12 @@ class VoterPlanner:
         ):
             voters = list(present.voters)
         elif len(present.voters) == 1 and len(voters) > MIN_VOTERS and successors is None:
-            # The majority of five would be three nodes that have never voted. With three, one of those is enough.
+            # Grow from one voter to three first. A majority of five would depend on more nodes that have never voted,
+            # whereas a majority of three needs only one of them.
             voters = voters[:MIN_VOTERS]
             self._grown_at = now
         elif len(voters) > len(present.voters) and now < self._grown_at + self._settings.settle_s:
+            # The group has only just grown to three voters. Wait before it grows further.
             voters = list(present.voters)
         learners = tuple(name for name in members if name not in voters)
         is_same = (sorted(voters), sorted(learners)) == (sorted(present.voters), sorted(present.learners))
@@ -448,17 +466,18 @@ class VoterPlanner:
         gone = [name for name in present.voters if name in self._gone_since]
         if any(name in damaged for name in present.voters) or any(map(voter_plan.is_removed, gone)):
             return False
-        is_fewer = len(voters) < len(present.voters)
-        is_early = is_fewer and len(soon) > len(voters)
-        is_asked = any(map(voter_plan.is_removed, present.voters)) or any(
+        is_reduction = len(voters) < len(present.voters)
+        are_more_voters_coming = is_reduction and len(soon) > len(voters)
+        is_operator_request = any(map(voter_plan.is_removed, present.voters)) or any(
             voter_plan.is_added(name) and name not in present.voters for name in voters
         )
-        if not gone or is_asked:
-            return is_early
+        if not gone or is_operator_request:
+            return are_more_voters_coming
         gone_s = now - max(self._gone_since[name] for name in gone)
-        # Three voters that are all up outlast a failure, and three of five do not.
+        # Fewer voters can be safer: three voters that are all up survive another failure, but five voters of which two
+        # are down do not.
         is_safer = len(voters) >= MIN_VOTERS and 2 * (len(gone) + 1) > len(present.voters)
-        if is_fewer and not is_safer:
+        if is_reduction and not is_safer:
             return gone_s < self._settings.drop_after_s
         return gone_s < self._settings.replace_after_s
 
@@ -490,6 +509,8 @@ class VoterPlanner:
     ) -> list[str]:
         """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
         gone_s = {name: now - since for name, since in self._gone_since.items()}
+        # A member that is down is dropped after ``drop_after_s``. Another node may take its place sooner, after
+        # ``replace_after_s``.
         remaining = [
             name
             for name in present.members
@@ -499,6 +520,7 @@ class VoterPlanner:
         ]
         members = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
         members = list(dict.fromkeys((*desired, *members)))[:MAX_MEMBERS]
+        # Fill up to the minimum number of replicas, preferring machines that have none.
         while len(members) < MIN_VOTERS:
             others = [node for node in settled if node.name not in members]
             if not others:
@@ -533,7 +555,9 @@ class VoterPlanner:
     def _unproven_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
         """Return the rest of a node's probation.
 
-        The probation is as long as this node had been up before the other one came, but at most ``stay_s``.
+        The probation equals the time that this node had been up when the node ``name`` appeared, so nodes that start
+        together hardly wait. For a former voter, it is a fraction of that voter's downtime. It never exceeds
+        ``stay_s``.
         """
         since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
@@ -551,7 +575,11 @@ class VoterPlanner:
         voters: Sequence[str],
         voter_plan: VoterPlan,
     ) -> list[str]:
-        """The nodes that may vote once this one has left. With a short program, the vote would be lost for longer."""
+        """Return the nodes to which this node, ``own``, may hand its vote when it shuts down.
+
+        Nodes that may be short-lived are left out. If one of them exited with the vote, the vote would be missing for
+        longer than if this node kept it until its next start.
+        """
         self.see(now, [own, *others], voters)
         voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
         own, *others = self._relayed.marked(now, [own, *others], voters)
@@ -577,14 +605,14 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     """Choose an odd number of voters. An even number would need a larger majority, and tolerate no more failures.
 
     ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
-    loss of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
-    nodes vote only if no other can, or as an operator has chosen.
+    loss of only one particular machine, which is no better than votes on one. So with fewer than three machines, all
+    votes go to the best machine. A relayed node votes only if no other node can, or if an operator has added it.
     """
     allowed = sorted(filter(voter_plan.may_vote, nodes), key=voter_plan.preference)
     if not allowed:
         return []
     added = [node for node in allowed if voter_plan.is_added(node.name)]
-    # Nodes that are less likely to stay than the best one get no vote beside it.
+    # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
     rank = allowed[0].rank
     has_direct = not all(node.is_relayed for node in allowed)
     usable = [node for node in allowed if node in added or not (node.is_relayed and has_direct)]
@@ -604,6 +632,7 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     # The number of nodes that the operator has added is rounded up to an odd number.
     size = max(_round_down_to_odd(len(chosen)), _round_down_to_odd(len(added) + 1))
     spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
+    # Take the operator's nodes first, then the chosen ones, and fill up to ``size`` with the next best.
     names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
     return names[: _round_down_to_odd(min(size, len(names)))]
 

@@ -1,12 +1,19 @@
-"""The mesh's policy for shared state: what other nodes may do with its copies.
+"""Applies the mesh's policy to the weak store's local calls and replication messages.
 
-A copy is a whole shard, with many keys. Nodes that may read and write every key hold the copies, and may pass on the
-writes of others. From any other node, only its own writes to keys that it may write are accepted. Such a node gets
-copies if it may read or write at least one key.
+The policy grants rights per key, but nodes replicate whole shards, which have many keys. So only nodes that may read
+and write every key serve as replicas, and may forward the writes of others. Any other node is *restricted*. A
+restricted node gets copies of shards if it may read or write at least one key. Only its own writes are accepted from
+it, and only to keys that it may write.
 
-Such a node's contexts are reduced to its own writes: otherwise it could claim to have seen and removed values that it
-may not touch. Anti-entropy removes a refused write from the copy that it came from. So a node does not claim
-the writes that it made before it lost the right: they wait on its disk for a policy that allows them again.
+A copy's *context* is the set of all writes (dots) that the copy has seen. A write that is in the context, but has no
+item, counts as removed. That has two consequences.
+
+First, the contexts that a restricted node sends are reduced to its own writes. Otherwise the node could remove values
+that it may not touch, by claiming to have seen them.
+
+Second, a refused write looks like a removed one, so anti-entropy would delete it from its writer's copy. A node that
+loses the right to write a key therefore leaves its writes to that key out of the contexts that it sends. These
+*unwritable* writes wait on its disk for a policy that allows them again.
 """
 
 from __future__ import annotations
@@ -180,6 +187,10 @@ class WeakAccessCheck:
         return self._access.may(node_id, Act.WRITE, key) is True
 
     def _admit_delta(self, node_id: str, shard: int, delta: Delta) -> Delta:
+        """Keep the changes to keys that the node may write.
+
+        The node may add only its own machine's items. It may remove those, and items that the key has here.
+        """
         machine = machine_of(node_id)
         admitted = []
         for change in delta:

@@ -1,7 +1,11 @@
 """The disk of the weak store: a SQLite file on a node, memory on a client, or a disk of the simulator.
 
-``ShardsDisk`` is what the store needs from any of them. It takes commits of whole shards, and writes in the background.
+``ShardsDisk`` is the interface of all three. It takes the changes of shards, and writes them in the background.
 ``tables.py`` has the SQL behind ``FileDisk``.
+
+A node numbers its writes to each shard with a counter, under a *replica id* such as ``desk~1a2b3c4d``. The suffix
+normally comes from the file's id, so the counters continue after a restart. A *fresh* replica id has the process's
+incarnation as its suffix instead. Each shard is stored with its *context*, the set of all writes that it has seen.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class ShardsDisk(MarkerDisk, Protocol):
         """Write all changes in one transaction. ``dropped`` has the last counters of shards to delete."""
 
     def mark_complete(self, shard: int) -> None:
-        """Mark a shard as complete: it has all writes again that this node ever acknowledged."""
+        """Mark a shard as complete, because it again has every write that this node has acknowledged."""
 
     def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
         """Overwrite the remains of deleted rows. ``Journal.scrub`` has the details."""

@@ -38,12 +38,16 @@ class ReceivedTtl(NamedTuple):
 class ItemTtls:
     """Counts the ttls of items on a steady clock, and postpones ``expires_ms`` where that would be too early.
 
-    A message says how much of each ttl is left, so every copy counts for itself. Copies are compared only by their
-    dots, so they converge although their expiry times differ, and a correction cannot undo a removal.
+    The steady clock is the wall clock without its *steps*, the jumps that occur when the clock is set.
 
-    An expiry never becomes earlier than it was given. This node's clock may be the wrong one, and its next process or
-    a node before 0.9 would then remove the value from all copies. Items from the disk or from such a node have no
-    known ttl, and keep their time.
+    A replication message carries the time that each of its items has left, and each node counts that time down on its
+    own clock. Copies are compared only by their dots (the ids of their writes). So they converge although their expiry
+    times differ, and correcting an expiry cannot bring a removed item back.
+
+    A correction never moves an expiry before the time that the item came with, because this node's clock may be the
+    wrong one. After a restart, this node would trust the earlier time and remove the value from all copies, and so
+    would a node older than zmesh 0.9. Items that come from the disk or from such a node have no known ttl, and keep
+    their ``expires_ms``.
     """
 
     def __init__(self, wall_ms: Callable[[], int], steps: ClockSteps, committer: Committer) -> None:

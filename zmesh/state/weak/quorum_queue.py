@@ -14,9 +14,11 @@ from typing import Final
 from zmesh.state.channel import MAX_QUEUED_BYTES
 from zmesh.state.flow_control import WINDOW_BYTES
 
-MAX_RUNNING: Final = 128  # So many operations share their commits well, and do not hold up the event loop.
-# The wait counts towards a timeout that the user has chosen. Those operations have a wider window, which does not limit
-# their rate even over a long distance, and still fits into the queue of a link.
+# This many operations are enough to share commits efficiently, and few enough not to stall the event loop.
+MAX_RUNNING: Final = 128
+# If the user has chosen an operation's timeout, the time in the queue counts towards it. So those operations use a
+# queue with the wider limits below. These limits do not restrict throughput even at a high latency, and the operations
+# still fit into the queue of a link.
 WIDE_MAX_RUNNING: Final = 2048
 WIDE_WINDOW_BYTES: Final = MAX_QUEUED_BYTES // 2
 
@@ -29,7 +31,11 @@ class _QueuedOperation:
 
 
 class QuorumQueue:
-    """Admits operations in order, while fewer than ``max_running`` with less than ``window_bytes`` are running."""
+    """Admits operations in the order of their arrival.
+
+    The next operation starts when fewer than ``max_running`` are running, and their total size is below
+    ``window_bytes``.
+    """
 
     def __init__(self, max_running: int = MAX_RUNNING, window_bytes: int = WINDOW_BYTES) -> None:
         self._max_running = max_running
@@ -66,9 +72,11 @@ class QuorumQueue:
                 operation.admitted.set_result(None)
 
     def countdown(self, timeout_s: float) -> Callable[[], float]:
-        """Return the remaining time of a timeout that restarts when an operation succeeds that is running now.
+        """Start a timeout, and return a function that gives its remaining time in seconds.
 
-        Those operations may be ahead on a slow link. Later ones do not count, or steady traffic would hide a failure.
+        The timeout restarts whenever one of the operations that are running now succeeds, because on a slow link the
+        caller may only be waiting behind them. Operations that start later do not restart it. Otherwise steady traffic
+        would hide a failure.
         """
         began_at = self._loop.time()
         ahead = list(self._running)

@@ -1,4 +1,9 @@
-"""Recovery of the weak store from a disk that is empty, damaged or rolled back (docs/design/10-shared-state.md)."""
+"""Recovers the weak store from a disk that is empty, damaged or rolled back (docs/design/10-shared-state.md).
+
+Each write is identified by a *dot*: the writer's replica id and a counter. The replica id normally belongs to the disk,
+whereas a *fresh* id belongs to one process. The disk's *serial* is a number that grows as the disk changes. The Raft
+store has a copy of the serial, so a disk with a lower one is *behind*, and has lost data.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,11 @@ class RollbackRecovery:
         self._is_open = False
 
     def synchronised(self, number: int, node_id: str, *, is_projected: bool) -> None:
-        """Record that this node's copy of a shard has everything that another node had, or at least its own writes."""
+        """Record that this node's copy of a shard has merged the copy of ``node_id``.
+
+        If ``is_projected`` is true, only a part of that copy was merged, including this node's own writes. That
+        confirms the last counter, but does not make an incomplete shard complete.
+        """
         if number in self.unverified:
             self.unverified[number] = True
         if not is_projected:

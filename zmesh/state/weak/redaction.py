@@ -1,11 +1,13 @@
 """Keeps shared values that this node may not read off its disk (docs/design/14-trust.md).
 
-A copy is a whole shard, so it can contain unreadable values. They stay in memory only. The disk gets neither their
-items nor their dots: a stored context that covered a missing item would say that the item was removed. After a restart
-the copy simply lacks them, like any copy that is behind.
+Nodes replicate whole shards, so a copy can contain values that the policy does not let this node read. Those values
+stay in memory only. Their dots (the ids of their writes) are also left out of the stored *context*, the set of writes
+that the copy has seen, because a dot without its item would mean that the item was removed. After a restart the copy
+simply lacks the values, like any copy that is behind.
 
-A value that is on the disk already, or that this node writes, stays there until a node that may store everything has
-reported it. Then it is deleted, and the file is scrubbed.
+An unreadable value that is already on the disk, or that this node writes, may exist nowhere else. So it stays on the
+disk until a *full replica*, a node that may store every key, reports that it has the value. Then the value is deleted,
+and the file is *scrubbed*: the bytes of the deleted rows are overwritten.
 """
 
 from __future__ import annotations
@@ -82,26 +84,30 @@ class UnreadableValues:
         return commit._replace(rows=rows, context=commit.context.without(chain(*state.omitted.values())))
 
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
+        """Return ``row`` without the items that must stay off the disk, and record the decision in ``state``."""
         cell = row.key, row.kind, row.name
         omitted = set(state.omitted.pop(cell, ()))
         # The commit that splits a shard deletes the row that had all totals of a counter after it adds the new rows.
         if row.kind == ItemKind.COUNTER:
             omitted.update(state.omitted.get((row.key, row.kind, b""), ()))
-        stayed = state.staying.pop(cell, ())
+        kept_before = state.staying.pop(cell, ())
         if self._may_read(row.key):
             return row
+        # The key is unreadable. Keep only items that are on the disk already or were written by this node, and only
+        # until a full replica has them.
         dots = [item.dot for item in row.items]
-        stored = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
-        own = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
-        staying = {dot for dot in stored | own if not state.elsewhere.covers(dot)}
-        if deleted := {*stored, *stayed} - staying:
+        on_disk = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
+        written_here = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
+        to_keep = {dot for dot in on_disk | written_here if not state.elsewhere.covers(dot)}
+        # Items that leave the disk must be scrubbed. For other writers' items, the file is rewritten too.
+        if deleted := {*on_disk, *kept_before} - to_keep:
             self.has_deleted = True
             self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
-        if staying:
-            state.staying[cell] = tuple(dot for dot in dots if dot in staying)
-        if len(staying) < len(dots):
-            state.omitted[cell] = tuple(dot for dot in dots if dot not in staying)
-        return row._replace(items=tuple(item for item in row.items if item.dot in staying))
+        if to_keep:
+            state.staying[cell] = tuple(dot for dot in dots if dot in to_keep)
+        if len(to_keep) < len(dots):
+            state.omitted[cell] = tuple(dot for dot in dots if dot not in to_keep)
+        return row._replace(items=tuple(item for item in row.items if item.dot in to_keep))
 
     def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
         """Record the writes in a full replica's digest, and have the next commit delete the unreadable ones here."""

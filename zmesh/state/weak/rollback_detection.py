@@ -1,8 +1,11 @@
 """Detects that the weak store's disk is empty, or was rolled back (docs/design/10-shared-state.md).
 
-Such a node has forgotten writes that it has acknowledged, and dots that it has used. ``DiskHistory`` finds out whether
-that may be so, and ``IncompleteShards`` keeps its copies out of quorums until they have caught up. ``recovery.py``
-drives both.
+A node with such a disk has forgotten writes that it has acknowledged. It has also forgotten *dots* (the unique ids of
+its writes), and could use them twice. Its *partners*, the nodes that may have received its writes, can tell it which
+dots it has used. If they are down, it writes under a *fresh* replica id, which has no used dots.
+
+``DiskHistory`` finds out whether the disk may have lost data. ``IncompleteShards`` keeps the node's copies out of
+quorums until they have caught up. ``recovery.py`` drives both.
 """
 
 from __future__ import annotations
@@ -120,9 +123,10 @@ class DiskHistory:
         The shard may have been placed on all ``candidates``, or on one of the ``subsets`` of them.
         """
         up = {candidate.node: candidate for candidate in candidates}
-        away = [candidate for candidate in self.former if candidate.node not in up]
-        replicas = (node for nodes in (candidates, *subsets) for node in replicas_in((*nodes, *away))[shard])
-        return bool(away) and any(node not in up for node in replicas)
+        absent_partners = [candidate for candidate in self.former if candidate.node not in up]
+        # Compute where the shard would be placed if the absent partners were up.
+        replicas = (node for nodes in (candidates, *subsets) for node in replicas_in((*nodes, *absent_partners))[shard])
+        return bool(absent_partners) and any(node not in up for node in replicas)
 
     @property
     def may_write_fresh(self) -> bool:

@@ -36,7 +36,8 @@ _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
 _BLOB_BITS: Final = 32
 _VERSION_WITH_SPLIT_SHARDS: Final = 2  # Versions before 0.8 would misread such a shard, so they must refuse the file.
 
-# A row key (column ``place``) is one byte for the shard, followed by the key. The row without a key holds the context.
+# A row key (column ``place``) is one byte for the shard, followed by the key, such as ``b"\x05visits"``. The row
+# ``b"\x05"`` holds the context of shard 5. A *split* shard stores its context in one row per writer instead.
 _Row = tuple[bytes, bytes, int]
 
 
@@ -63,11 +64,12 @@ class Shards:
     must not answer for a quorum until it has synchronised with one, and ``mark_complete`` was called.
     ``journal.journal_id`` is part of the name under which this node writes.
 
-    A context covers all writes that were ever seen. If it covers an item that is missing, the item was removed. So a
-    damaged row must not simply be left out: all other replicas would remove an item that is only unreadable here.
-    Therefore, opening the file drops each shard with a damaged row completely. In the same transaction the file gets a
-    new id, because the counter that numbered this node's writes in the shard is lost too. Calls are
-    ``DependentWrites``: after a failure, all later ones fail too.
+    A shard's *context* lists all writes that the shard has ever seen. A write that is in the context, but has no item,
+    counts as removed. So a damaged row must not simply be left out: all other replicas would remove an item that is
+    only unreadable here. Instead, opening the file drops the whole shard of a damaged row. In the same transaction the
+    file gets a new id, because the counter that numbered this node's writes in the shard is lost too.
+
+    Writes are ``DependentWrites``: after one has failed, all later ones fail too.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -92,10 +94,10 @@ class Shards:
         is_any_split = False
         for shard, context, items, is_split in changes:
             is_any_split = is_any_split or is_split
-            first = _shard_prefix(shard)
-            put.append(_pack_row(first, context))
+            prefix = _shard_prefix(shard)
+            put.append(_pack_row(prefix, context))
             for key, blob in items.items():
-                row_key = first + key.encode()
+                row_key = prefix + key.encode()
                 check(len(row_key) > 1, "a key is empty")
                 if blob is None:
                     gone.append((row_key,))
@@ -171,7 +173,7 @@ def _bounds(shard: int) -> tuple[bytes, bytes]:
 def _pack_row(row_key: bytes, blob: bytes) -> _Row:
     """Build a row with its checksum: 31 bits of the row key's CRC-32, and the CRC-32 of row key and blob.
 
-    So the shard of a damaged blob is still known, and most damage is in blobs.
+    The row key has its own checksum so that the shard of a damaged blob is still known. Most damage is in blobs.
     """
     key_crc = crc32(row_key)
     return row_key, blob, ((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)
@@ -198,25 +200,25 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
     """
     shards: dict[int, None] = {}
     count = 0
-    before = b"\0"
-    is_unsure = False
+    last_intact_key = b"\0"
+    follows_damaged_key = False
     for row_key, blob, checksum in rows:
         is_whole = _is_whole(row_key, blob, checksum)
         if not is_whole:
             count += 1
         if not is_whole and not has_intact_key(row_key, checksum):
-            is_unsure = True
+            follows_damaged_key = True
             continue
-        if row_key < before:
+        if row_key < last_intact_key:
             raise Unreadable("the keys in the shared state file are out of order")
-        if is_unsure:
-            shards |= dict.fromkeys(range(before[0], row_key[0] + 1))
+        if follows_damaged_key:
+            shards |= dict.fromkeys(range(last_intact_key[0], row_key[0] + 1))
         if not is_whole:
             shards[row_key[0]] = None
-        before = row_key
-        is_unsure = False
-    if is_unsure:
-        shards |= dict.fromkeys(range(before[0], SHARDS))
+        last_intact_key = row_key
+        follows_damaged_key = False
+    if follows_damaged_key:
+        shards |= dict.fromkeys(range(last_intact_key[0], SHARDS))
     return shards, count
 
 

@@ -61,12 +61,15 @@ class ShardUse:
 
     @property
     def followed(self) -> set[Need] | None:
-        """The needs whose changes to ask the shard's home for, or None for all changes."""
+        """The needs whose changes this node requests from a replica, or None if it requests all changes."""
         needs = self.needs | self.earlier_needs
         return None if WHOLE_SHARD in needs else needs
 
     def add_need(self, need: Need) -> Need:
-        """Count a need among the interests. Returns the need to add to ``needs`` once its changes have arrived."""
+        """Add a need to ``followed``, or the whole shard if there are too many needs.
+
+        Returns what was added. The caller puts that into ``needs`` once the copy has caught up.
+        """
         if len(self.needs) >= MAX_NEEDS or len(self.earlier_needs) >= 2 * MAX_NEEDS:
             need = WHOLE_SHARD
         self.earlier_needs.add(need)

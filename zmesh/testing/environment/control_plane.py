@@ -87,7 +87,7 @@ def is_control(message: Any) -> bool:
 
 
 class StatedAddresses:
-    """The address that each node has stated. Every key counts as proved."""
+    """The address that each node has announced. Unlike real nodes, simulated ones need not prove their keys."""
 
     def __init__(self) -> None:
         self.address_of: dict[str, str] = {}
@@ -309,6 +309,7 @@ class ControlProcess(MachineProcess):
                 self.sent += 1
 
     def _probe_port(self, to: Contact) -> None:
+        """Simulate a TCP probe. It times out if the host is unreachable, and is refused if only the process is down."""
         network = self.host.world.network
         address = to.hosts[0]
         target = network.at_address.get(address)
@@ -338,7 +339,7 @@ class SimulatedControl:
         self._process.dial(address for address, _ in addresses)
 
     def expect_joins(self, node_ids: Sequence[str]) -> None:
-        """Simulated nodes hold no requests back."""
+        """Do nothing, because simulated nodes do not delay requests while they wait for other nodes to join."""
 
     def find(self, node_id: str) -> None:
         """Report a member's address, which a node in a large mesh asks for when it has something to send."""
@@ -402,7 +403,7 @@ class SimulatedControl:
         return set()
 
     async def ask_to_dial(self, node_id: str) -> str | None:
-        """Simulated nodes know no such question."""
+        """Return None, because a simulated node cannot ask another node to dial it back."""
         return None
 
     async def port_forwards(self, record: NodeRecord) -> Sequence[str]:

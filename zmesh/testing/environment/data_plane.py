@@ -257,7 +257,7 @@ class SimulatedSubscription:
 
 
 def _ignore(data: bytes) -> None:
-    """Takes messages of a closed subscription."""
+    """Discard a message that arrives for a closed subscription."""
 
 
 class SimulatedTransports:

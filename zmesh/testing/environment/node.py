@@ -1,4 +1,9 @@
-"""Assembles the ``Environment`` of a simulated node from its home, its discovery and its two planes."""
+"""Assembles the ``Environment`` through which a real node runs on a simulated host.
+
+The environment replaces everything that would touch the operating system: the node's home directory, its discovery of
+other nodes, its control plane (membership) and its data plane (messages). Methods for features that the simulator
+lacks, such as certificate renewal, do nothing. Start reading at ``SimulatedPlanes``.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +159,7 @@ class SimulatedHome:
 
 
 class SimulatedDiscovery:
-    """Dials the addresses in the configuration, and all joined nodes instead of mDNS and of ``discover``."""
+    """Dials the configured addresses. If ``everybody`` is true, it also dials all hosts, in place of mDNS."""
 
     def __init__(self, host: Host, control: ControlProcess, addresses: Sequence[str], everybody: bool) -> None:
         self._host = host

@@ -1,12 +1,15 @@
 """Checks a history for causal consistency.
 
-Ahamad and others, "Causal memory", 1995: nobody sees an effect without its cause. A cause comes before its effect at
-the same client, in a value that was read, or in a message.
+A history is causally consistent if no client sees an effect without its cause (Ahamad and others, "Causal memory",
+1995). Operation A is a cause of B if the same client performed A before B, if B read the value that A wrote, or if B
+received the message that A sent. The relation is transitive.
 
-Where all values are unique, a history is causally consistent if it has none of the bad patterns of Bouajjani, Enea,
-Guerraoui, Hamza ("On verifying causal consistency", 2017): a value read before it was written, from nowhere, after it
-was overwritten, or not at all though its write was known. For stores in which all replicas come to agree there is one
-more: writes that different readers must have seen in different orders.
+If all written values are unique, it is enough to look for the bad patterns of Bouajjani, Enea, Guerraoui and Hamza ("On
+verifying causal consistency", 2017). A read must not return a value that it has itself caused, that nobody wrote, or
+that one of the read's causes has overwritten. Nor may it find nothing when a write is among its causes. If all replicas
+of the store converge, readers must also agree on the order of writes.
+
+Below, operations are identified by their indexes in ``CausalGraph.operations``.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ def check_causality(operations: Iterable[Operation], *, converges: bool = True) 
 
 
 def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
-    """A violation if the read returned what a write that it must have seen had overwritten."""
+    """Return a violation if the read's value had been overwritten by a write that the read must have seen."""
     source = causes.source_of(read)
     key = causes.operations[read].call.key
     if source is None:
@@ -115,8 +118,11 @@ def _violation(causes: CausalGraph, path: list[Edge], what: str) -> Verdict:
 class CausalGraph:
     """The graph of causes, with a vector clock for each operation.
 
-    A write of unknown outcome has causes, but is a cause only for those who have read it. So it is on a timeline of its
-    own.
+    A *timeline* is the sequence of one client's operations. An operation's vector clock has the position of its latest
+    cause on each timeline.
+
+    A write whose outcome is unknown may never have happened, so it is a cause only for operations that have read it.
+    Such a write gets a timeline of its own.
     """
 
     def __init__(self, operations: Iterable[Operation]) -> None:
@@ -205,15 +211,15 @@ class CausalGraph:
             self.graph.add(source, number, "cause", why)
 
     def _compute_clocks(self) -> list[dict[int, int]]:
-        """The vector clocks, causes first. Operations on a cycle have none."""
+        """Compute the vector clocks in topological order. Operations on a cycle get no valid clock."""
         clocks: list[dict[int, int]] = [{} for _ in self.operations]
-        left = [0] * len(self.operations)
+        pending_causes = [0] * len(self.operations)
         for edges in self.graph.edges:
             for edge in edges:
-                left[edge.target] += 1
-        free = [number for number, count in enumerate(left) if not count]
-        while free:
-            number = free.pop()
+                pending_causes[edge.target] += 1
+        ready = [number for number, count in enumerate(pending_causes) if not count]
+        while ready:
+            number = ready.pop()
             clock = clocks[number]
             clock[self._timelines[number]] = self._positions[number]
             for edge in self.graph.edges[number]:
@@ -221,9 +227,9 @@ class CausalGraph:
                 for line, position in clock.items():
                     if later.get(line, -1) < position:
                         later[line] = position
-                left[edge.target] -= 1
-                if not left[edge.target]:
-                    free.append(edge.target)
+                pending_causes[edge.target] -= 1
+                if not pending_causes[edge.target]:
+                    ready.append(edge.target)
         return clocks
 
 

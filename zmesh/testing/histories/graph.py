@@ -10,7 +10,7 @@ MAX_STARTS: Final = 200
 
 
 class Edge(NamedTuple):
-    """Operation ``source`` comes before ``target``, for the reason ``why``. Both are numbers."""
+    """Operation ``source`` comes before ``target``, for the reason ``why``. Operations are given by their indexes."""
 
     source: int
     target: int
@@ -64,20 +64,24 @@ class Graph:
             for target in targets:
                 preceding[target].append(node)
         inside = dict.fromkeys(range(len(self.edges)))
+        # The first pass repeatedly removes operations without predecessors, and the second those without successors.
         for into, out_of in ((preceding, following), (following, preceding)):
-            left = [len(nodes) for nodes in into]
-            free = [node for node in inside if not left[node]]
-            while free:
-                node = free.pop()
+            edges_left = [len(nodes) for nodes in into]
+            removable = [node for node in inside if not edges_left[node]]
+            while removable:
+                node = removable.pop()
                 inside.pop(node, None)
                 for other in out_of[node]:
-                    left[other] -= 1
-                    if not left[other]:
-                        free.append(other)
+                    edges_left[other] -= 1
+                    if not edges_left[other]:
+                        removable.append(other)
         return inside
 
     def _on_a_cycle(self, inside: dict[int, None], kinds: tuple[str, ...]) -> int:
-        """An operation on a cycle: each of these has an edge to another, so following them comes back to one."""
+        """Return an operation that is on a cycle.
+
+        Each operation in ``inside`` has an edge to another one, so a walk along those edges must visit one twice.
+        """
         node = next(iter(inside))
         passed = dict[int, None]()
         while node not in passed:

@@ -1,8 +1,11 @@
 """Checks the isolation level of a history of transactions.
 
-Adya, "Weak consistency", 1999. A transaction depends on others: it overwrote what they wrote (ww), read it (wr), or
-read what they overwrote (rw). If the dependencies form a cycle, no order explains them; its edges say how bad that
-is.
+The method is from Adya, "Weak consistency", 1999. Transaction B must come after A if B overwrote what A wrote (a *ww*
+edge), read what A wrote (*wr*), or overwrote what A read (*rw*). If these edges form a cycle, no serial order explains
+the history.
+
+The kinds of edges in the cycle determine the anomaly. G0 has only ww edges, and G1c also has wr edges. G-single has
+exactly one rw edge, and G2 may have more.
 """
 
 from __future__ import annotations
@@ -71,6 +74,7 @@ def check_isolation(operations: Iterable[Operation], level: Isolation = Isolatio
 
 
 def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
+    """Add the ww, wr and rw edges of one key. Version 0 is the key's state before any write."""
     order = sorted(versions.writers)
     following = dict(zip([0, *order], order, strict=False))
     last = order[-1] if order else 0
@@ -175,31 +179,35 @@ def versions_of(transactions: Sequence[Operation]) -> dict[Hashable, Versions]:
 
 
 def _steps(number: int, operation: Operation, keys: dict[Hashable, Versions]) -> Iterator[tuple[Hashable, int, bool]]:
-    """The versions that a transaction has read of others and written: key, version, whether it is a write."""
+    """Yield (key, version, is_write) for the versions that a transaction has written or read.
+
+    A list's version is its length. The transaction's own writes do not count for its reads, but must be visible to
+    them, or this raises ``Contradiction``.
+    """
     own: dict[Hashable, list[Any]] = {}
     for step, result in zip(operation.call.steps, operation.result, strict=True):
-        mine = own.setdefault(step.key, [])
+        own_writes = own.setdefault(step.key, [])
         match step:
             case Append():
-                mine.append(step.element)
+                own_writes.append(step.element)
             case WriteVersion():
-                mine.append(result)
+                own_writes.append(result)
                 yield step.key, result, True
-            case ReadVersion() if mine:
-                if result != mine[-1]:
+            case ReadVersion() if own_writes:
+                if result != own_writes[-1]:
                     raise Contradiction("internal: a transaction does not see its own writes", number)
             case ReadVersion():
                 yield step.key, result, False
             case ReadList():
-                others = len(result) - len(mine)
-                if list(result[max(others, 0) :]) != mine:
+                length_before = len(result) - len(own_writes)
+                if list(result[max(length_before, 0) :]) != own_writes:
                     raise Contradiction("internal: a transaction does not see its own writes", number)
                 _compare(keys[step.key], result, number)
-                yield step.key, others, False
+                yield step.key, length_before, False
 
 
 def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None:
-    """Check that one list is the beginning of the other."""
+    """Check that of two reads of a list, one is a prefix of the other. Remember the longer one."""
     shorter, longer = sorted((versions.elements, elements), key=len)
     if longer[: len(shorter)] != shorter:
         raise Contradiction(f"incompatible order: one transaction read {shorter}, another {longer}", reader)

@@ -164,7 +164,7 @@ class LockState(NamedTuple):
 class LockModel(Model):
     """A lock under each key, with growing fencing tokens.
 
-    ``Acquire`` and ``Release``. The holder may acquire it again.
+    The calls are ``Acquire`` and ``Release``. The holder may acquire its lock again.
     """
 
     initial = LockState(None, float("-inf"), False)
@@ -200,15 +200,14 @@ class LockModel(Model):
 
 # -- the search for an order of operations that explains all their results ---------------------------------------------
 
-# Wing and Gong ("Testing and verifying concurrent objects", 1993) try orders and go back where one leads nowhere. Lowe
-# ("Testing for linearizability", 2017) remembers which states were reached with which operations done, and lets each
-# operation take effect only when a result demands it. This search does both. Three more rules keep operations of
-# unknown outcome from making it endless:
+# Wing and Gong ("Testing and verifying concurrent objects", 1993) try orders with backtracking. Lowe ("Testing for
+# linearizability", 2017) remembers which states were reached with which operations done, and lets each operation take
+# effect only when a result demands it. This search does both. An operation of unknown outcome is *optional*: it may
+# take effect at any time after its start, or never. Three more rules keep the search small despite those:
 #
 # - An operation that changes nothing takes effect as soon as it can: no order is lost by that.
-# - One that need not take effect at all is tried last. Where the same state was reached with fewer of them, it is not
-#   tried again.
-# - If two such operations follow each other, and the second overwrites the first, the first is left out.
+# - Optional operations are tried last. A state that was already reached with fewer of them is not tried again.
+# - If an optional operation is directly overwritten by another optional one, the first is left out.
 
 
 class _Return(Struct):
@@ -354,13 +353,17 @@ class OrderSearch:
         return False
 
     def _push(self, current: _SearchState, is_second_visit: bool) -> None:
+        """Queue a state. The furthest state is expanded first, and among equals the one with the fewest optionals.
+
+        A state's first visit tries the required writes, and its second visit tries the optional operations.
+        """
         costs = current.used.bit_count()
         if is_second_visit:
             costs += 1
         heappush(self._heap, (-current.step, costs, is_second_visit, next(self._serial), current))
 
     def _settle(self, current: _SearchState) -> _SearchState:
-        """Advance as far as the state explains all results."""
+        """Apply every read that fits the current state, and move past each return whose operation has taken effect."""
         step, done, used, state, is_idle, order = current
         advance = self._model.step
         while step < len(self._returns):
@@ -395,7 +398,7 @@ class OrderSearch:
         return False
 
     def _try_optional(self, current: _SearchState) -> bool:
-        """Let each operation that need not take effect do so now, one at a time; of equal ones only the first."""
+        """Try each unused optional operation as the next one. Of identical operations, only the first is tried."""
         step, done, used, state, is_idle, order = current
         started = self._returns[step].optional
         # Most optional operations are skipped, but that takes time too.
@@ -414,7 +417,7 @@ class OrderSearch:
         return False
 
     def _changes_of(self, state: Any) -> list[tuple[int, Any]]:
-        """The states that optional operations make of this one, without those that overwrite it."""
+        """Return (index, new state) for each optional operation that changes ``state``, except for overwrites."""
         changes = self._changes.get(state)
         if changes is None:
             self.left -= len(self._optional)
@@ -462,7 +465,7 @@ def explain(
         text = f"the operations on {part!r} are not linearizable; no smaller counterexample was found:"
         return f"{text}\n  {stuck_at}", (stuck_at,)
     sources, _ = explaining.sources(few)
-    # A write may say more than those that read it.
+    # Add the writes that were read, and minimize again, because a write often explains more than its readers do.
     few = explaining.without_needless([*few, *explaining.ended(sources)])
     sources, last = explaining.sources(few)
     operations = sorted([*few, *sources], key=lambda operation: operation.started_at)
@@ -477,7 +480,10 @@ def explain(
 
 
 class _Explanation:
-    """Reduces a history that is not linearizable to a small counterexample."""
+    """Reduces a history that is not linearizable to a small counterexample.
+
+    In all methods, ``few`` is the list of operations that have been chosen for the counterexample so far.
+    """
 
     def __init__(self, model: Model, must: list[Operation], optional: list[Operation], stuck_at: Operation) -> None:
         self._model = model
@@ -510,7 +516,7 @@ class _Explanation:
         return self.without_needless(few)
 
     def without_needless(self, few: list[Operation]) -> list[Operation]:
-        """Drop what is not needed, reads first: the writes behind them say more."""
+        """Drop the operations that the counterexample does not need. Reads go first, as writes explain more."""
         return minimized(sorted(few, key=lambda operation: not self._is_read(operation)), self._is_counterexample)
 
     def ended(self, operations: list[Operation]) -> list[Operation]:
@@ -518,7 +524,10 @@ class _Explanation:
         return [operation for operation in operations if not _others([operation], self._ended)]
 
     def _latest(self, few: list[Operation], count: int) -> list[Operation]:
-        """The last writes and reads that are not among the few, those that ended before ``stuck_at`` began first."""
+        """Return the latest ``count`` writes and ``count`` reads that are not in ``few``.
+
+        Operations that ended before ``stuck_at`` began are preferred.
+        """
         others = _others(self._ended[::-1], few)
         others.sort(key=lambda operation: operation.ended_at >= self._stuck_at.started_at)
         writes = [operation for operation in others if not self._is_read(operation)]
@@ -543,7 +552,7 @@ class _Explanation:
         return found, search
 
     def sources(self, few: list[Operation]) -> tuple[list[Operation], OrderSearch]:
-        """The writes that the few have read, and the search that then still finds no explanation."""
+        """Find the writes whose values ``few`` has read. Returns them, and the failed search that includes them."""
         sources: list[Operation] = []
         last = self._search(few, sources)
         candidates = [
@@ -567,7 +576,10 @@ class _Explanation:
 
 
 def _misplaced(order: list[Operation], few: list[Operation]) -> Operation | None:
-    """The first operation in this order that comes after one which started only when it had ended."""
+    """Return the first operation outside ``few`` that violates real time in ``order``.
+
+    Such an operation is placed after another one, although it had ended before the other one started.
+    """
     latest = -inf
     for operation in order:
         if operation.ended_at < latest and operation.result is not UNKNOWN and _others([operation], few):
@@ -585,9 +597,9 @@ T = TypeVar("T")
 
 
 def minimized(things: list[T], shows: Callable[[list[T]], bool]) -> list[T]:
-    """Leave out all that ``shows`` does without, large pieces first (delta debugging: Zeller, Hildebrandt, 2002).
+    """Reduce ``things`` to a list for which ``shows`` is still true, and from which no single item can be removed.
 
-    None of the remaining operations can be left out. ``shows(things)`` must be true.
+    ``shows(things)`` must be true. Large pieces are removed first (delta debugging: Zeller, Hildebrandt, 2002).
     """
     size = len(things)
     while size > 1:

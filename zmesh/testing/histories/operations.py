@@ -1,4 +1,9 @@
-"""The input and the output of the checkers: calls, the ``History`` that records them, and a ``Verdict``."""
+"""The input and the output of the consistency checkers.
+
+A *call*, such as ``Put("x", 1)``, says what a client has asked a store to do. An ``Operation`` adds the client, the
+result, and the times of the start and the end. A test records its operations in a ``History``, and passes them to a
+checker, which returns a ``Verdict``.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +36,8 @@ UNKNOWN: Final = NoResult.UNKNOWN
 class Operation(Struct, frozen=True):
     """What one client asked, what the answer was, and when. Calls and results are hashable.
 
-    Times are of one clock, or event numbers. An operation that ends at the very time at which another starts counts as
-    concurrent with it. ``ended_at`` of one with an unknown outcome does not matter.
+    All times must come from one clock, or be event numbers. If one operation ends exactly when another starts, the two
+    count as concurrent. If the outcome is unknown, ``ended_at`` is ignored.
     """
 
     client: str
@@ -77,7 +82,7 @@ class History:
     def call(self, client: str, call: Any) -> Iterator[Recorded]:
         """Record the call that the block makes. If the block raises or never ends, the outcome is unknown.
 
-        Call ``fail`` on what this yields if the call certainly had no effect.
+        If the call certainly had no effect, call ``fail`` on the ``Recorded`` object that the block receives.
         """
         recorded = Recorded()
         started_at = next(self._events)
@@ -169,7 +174,7 @@ class Delete(Struct, PrintableCall, frozen=True):
 class CompareAndSet(Struct, PrintableCall, frozen=True):
     """Write ``value`` if the present value is ``expected``.
 
-    None stands for an absent key. The result is whether it did.
+    None stands for an absent key. The result is whether the value was written.
     """
 
     key: Hashable

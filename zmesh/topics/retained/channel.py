@@ -1,4 +1,9 @@
-"""``RetainedChannel``: finds the server of a shard's retained values, and exchanges messages with it."""
+"""``RetainedChannel``: finds the server of a shard's retained values, and exchanges messages with it.
+
+A *retained value* is the last event of a topic and key, which is kept for later subscribers. Each topic's values are in
+one shard of the weak store. Publishers and subscribers reach that shard through a *server*: one of a few nodes that
+read and write the store on their behalf. A *ticket* is the number that matches a reply to its request.
+"""
 
 from __future__ import annotations
 
@@ -141,9 +146,10 @@ class RetainedChannel:
         if reply is None:
             self._avoided_until[server] = runtime.clock() + AVOID_S
             return None
-        # The wall clock may have been set meanwhile.
+        # Compute the wall time of the request from its duration, because the wall clock may have been set meanwhile.
         sent_ms = runtime.wall_ms() - ceil(self._took_s[server] * 1000)
-        # As in NTP, the server has read its clock between the request and the reply, which bounds the offset.
+        # As in NTP, the server has read its clock between the request and the reply. That gives a lower and an upper
+        # bound for the offset, and the previous estimate is clamped to them.
         offset_ms = min(max(self.offset_ms(server), reply.now_ms - runtime.wall_ms()), reply.now_ms - sent_ms)
         self._clock_offsets[server] = _ClockOffset(offset_ms, runtime.wall_ms())
         return reply

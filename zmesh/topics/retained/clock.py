@@ -33,9 +33,13 @@ class _Comparison(NamedTuple):
 class SharedClock:
     """The median of a few servers' wall clocks, so that a stored time keeps its meaning when another server takes over.
 
-    Each clock is represented by its *origin*: its reading minus this node's monotonic time, in microseconds. A round
-    trip gives two bounds for an origin. The shared origin moves only as far as most clocks prove it wrong, so neither a
-    slow reply nor a tie moves it. A server whose own clock agrees with it uses that clock.
+    A *server* is a node that stores retained values for other nodes. Each server's clock is represented by its
+    *origin*: its reading minus this node's monotonic time, in microseconds. The origin stays nearly constant until that
+    clock is set. A request to the server gives a lower and an upper bound for its origin.
+
+    The shared origin is clamped between the median of the lower bounds and the median of the upper bounds. So it moves
+    only if a majority of the clocks proves it wrong, and never because of a slow reply or a tie. If this server's own
+    clock is within ``CLOCK_TOLERANCE_US`` of the shared time, the own clock is used.
     """
 
     def __init__(self, runtime: NodeRuntime, channel: RetainedChannel) -> None:
@@ -87,7 +91,8 @@ class SharedClock:
         servers = {machine_of(server): server for server in self._channel.servers()}
         servers.pop(machine_of(self._runtime.node_id), None)
         answered = await asyncio.gather(*map(self._ask, list(servers.values())[:COMPARED_MACHINES]))
-        # A silent machine keeps its vote, unless this one may have been suspended, which stops the monotonic clock.
+        # Keep the old bounds of a machine that has not answered, unless this machine's clock has jumped. A jump may
+        # mean that this machine was suspended, which stops the monotonic clock, and so invalidates those bounds.
         kept = [(machine, bounds) for machine, bounds in self._bounds.items() if machine in answered or not was_set]
         self._bounds = dict(kept[-COMPARED_MACHINES:])
 

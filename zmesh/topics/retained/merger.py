@@ -1,4 +1,9 @@
-"""``RetainedMerger``: gives one agent the stored values of its topics, whenever they are newer than its events."""
+"""``RetainedMerger``: gives one agent the stored values of its topics, whenever they are newer than its events.
+
+A *register* holds the last retained value of one topic and key. The merger reads registers from *servers*, the nodes
+that access the weak store for it. For each shard it keeps a *cursor*, the position up to which it has read the server's
+changes. The agent is *behind* in a register if the stored value is newer than the last event it has received.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +79,9 @@ class RetainedMerger:
     delivered, even if one publisher's overtake another's.
 
     The merger also polls the store. If a stored value is newer than the agent's last event, and no event for its key
-    arrives until the next poll, the merger delivers that value. So it needs to detect neither outages nor losses.
-    It only polls more often after an event, a failed read, or a change of the members or the policy.
+    arrives before the next poll, the merger delivers that value. This repairs the effects of outages and lost events
+    without having to detect them. Polls become rare while nothing happens, and frequent again after an event, a failed
+    read, or a change of the members or the policy.
     """
 
     def __init__(self, node: NodeParts, channel: RetainedChannel, mailbox: Mailbox) -> None:
@@ -90,7 +96,7 @@ class RetainedMerger:
         self._received: dict[RegisterId, EventVersion] = {}
         # These registers were received or read since the last poll.
         self._changed: dict[RegisterId, None] = {}
-        # At the last poll, these registers had a newer value than the event that is given here.
+        # The agent was behind in these registers at the last poll. Each maps to the last event received by then.
         self._behind: dict[RegisterId, EventVersion | None] = {}
         self._forget_at = MAX_UNSTORED_KEYS
         self._followed_topic = ""
@@ -128,6 +134,7 @@ class RetainedMerger:
             self.mailbox.filter_batch = None
 
     async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
+        """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
         await self._node.initial_sync.wait_until_complete()
         for _ in range(FIRST_READ_ATTEMPTS):
             if await self._read(pattern):
@@ -137,18 +144,18 @@ class RetainedMerger:
         registers = [(topic, key) for topic, key in self._stored if matches(pattern, topic)]
         # A mailbox starts its handlers at once, which it cannot do from within a task.
         self._runtime.loop.call_soon(self._deliver, registers)
-        last_signs = None
+        last_activity = None
         quiet_polls = 0
         while True:
             await asyncio.sleep(POLL_S)
             if self.mailbox.closed or not self._is_member(pattern):
                 self.unfollow(pattern)
                 return
-            signs = self._node.registry.table.version, self._runtime.access.enforced, self.mailbox.delivered
-            quiet_polls = quiet_polls + 1 if signs == last_signs and not self._behind else 0
-            last_signs = signs
+            activity = self._node.registry.table.version, self._runtime.access.enforced, self.mailbox.delivered
+            quiet_polls = quiet_polls + 1 if activity == last_activity and not self._behind else 0
+            last_activity = activity
             if (quiet_polls < ALERT_POLLS or quiet_polls % IDLE_POLLS == 0) and not await self._read(pattern):
-                last_signs = None
+                last_activity = None
             # One of the tasks is enough to deliver the values of all patterns.
             if pattern == next(iter(self._tasks)):
                 self._runtime.loop.call_soon(self._deliver_overdue)
@@ -246,6 +253,7 @@ class RetainedMerger:
     # -- delivering stored values --------------------------------------------------------------------------------------
 
     def _is_behind(self, register: RegisterId) -> bool:
+        """Whether the register has a stored value that the agent should still receive."""
         if register not in self._stored:
             return False
         version = self._stored[register].version
@@ -256,7 +264,8 @@ class RetainedMerger:
         now_ms = self._runtime.wall_ms() + self._offset_ms
         if last is None:
             return value.is_alive(now_ms)
-        # A value with a short ttl expires before it is overdue. The agent must still not end on the event before it.
+        # A value with a short ttl may expire between two polls. It is delivered anyway, so that the agent is not left
+        # with the older event that the value has replaced.
         return version.follows(last) and value.is_alive(now_ms - CORRECTION_MS)
 
     def _deliver_overdue(self) -> None:
@@ -267,6 +276,7 @@ class RetainedMerger:
         behind = filter(self._is_behind, chain(self._behind, self._changed))
         self._behind = {each: self._received.get(each) for each in behind}
         self._changed = {}
+        # To bound the memory, forget expired values, and the events of keys that have no stored value.
         if max(len(self._received), len(self._stored), len(self._lags_ms)) > self._forget_at:
             since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
             self._stored = {each: stored for each, stored in self._stored.items() if stored.value.is_alive(since_ms)}

@@ -1,4 +1,10 @@
-"""The messages of the state service RETAINED (docs/spec/05-broadcast.md, section 14)."""
+"""The messages that store and read retained values (docs/spec/05-broadcast.md, section 14).
+
+A *register* holds the last retained value of one topic and key. Registers are kept in the weak store, which a few
+nodes, the *servers*, access for all others. A publisher sends ``WriteValues`` to a server, and a subscriber sends
+``ReadValues``. The ``ServerReply`` repeats the request's number, its *ticket*. A *cursor* marks how far a subscriber
+has read a server's changes of one shard.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +26,8 @@ MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 PAGE_BYTES: Final = 256 * 1024
 # A value's fields other than its topic, key and payload take at most about this much.
 FIELD_BYTES: Final = 64
-# For this long after a value has expired, it still corrects subscribers whose last event it has superseded. That covers
-# two polls of an idle subscriber.
+# For this long after a value has expired, it is still delivered to subscribers whose last event is older. The time
+# covers two polls of an idle subscriber.
 CORRECTION_MS: Final = 60_000
 # Clocks that differ by more than this disagree.
 CLOCK_TOLERANCE_US: Final = 1_000_000
@@ -119,7 +125,8 @@ class ServerReply(Struct, array_like=True, frozen=True, tag=2):
     ticket: Count
     now_ms: _Milliseconds
     is_refused: bool = False
-    # After a write, these are the values whose registers have no payload. Their own payloads are left out.
+    # After a read, these are the changed values. After a write, they are the written values for which the store has no
+    # payload, for example because it is full. Those are returned without their payloads.
     values: list[RetainedValue] = []
     # These are the cursors that have advanced.
     cursors: dict[_Shard, Count] = {}

@@ -73,6 +73,7 @@ class ShardIndex:
         for key in self.changed:
             before = self._items.pop(key, {})
             items = self.shard.items(key)
+            # Find the items that are new or changed. What then remains in ``before`` has been removed.
             differing = [item for dot, item in items.items() if before.pop(dot, None) is not item]
             for name in dict.fromkeys(item.name for item in (*differing, *before.values())):
                 if superseded := self._update_register(key, name):
@@ -220,7 +221,11 @@ class RetainedServer:
         return ServerReply(request.ticket, now_ms, values=values, cursors=cursors)
 
     def _with_corrected_ttl(self, number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
-        """Add the time that the shared clock has skipped to a ttl. The store has counted the real time."""
+        """Return ``value`` with a longer ttl if the shared clock has jumped forward since the value was written.
+
+        The value would otherwise expire early. The weak store counts ttls on a clock without jumps, so it knows how
+        much time is really left.
+        """
         if not value.ttl_ms:
             return value
         own_ms = self._store.ttls.now_ms()
@@ -228,6 +233,7 @@ class RetainedServer:
         ttl_ms = value.ttl_ms
         for item in items.values():
             left_ms = self._store.ttls.left_ms(number, item.dot)
+            # If the store is not counting this ttl, as after a restart, use an expiry that it has corrected earlier.
             was_postponed = item.expires_ms > milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
             if left_ms is None and was_postponed:
                 left_ms = item.expires_ms - max(own_ms, now_ms)

@@ -15,8 +15,8 @@ from zmesh.topics.retained.merger import RetainedMerger
 from zmesh.topics.retained.server import RetainedServer
 from zmesh.topics.retained.writer import RetainedWriter
 
-# An observer or a ``newest=True`` subscriber gets the values in its publishers' memory only after it has joined. These
-# may be newer than the stored values, which therefore wait this long.
+# An observer or a ``newest=True`` subscriber gets the values in its publishers' memory only after it has joined. Those
+# values may be newer than the stored ones, so the delivery of stored values is delayed by this time.
 MEMORY_FIRST_S: Final = 0.25
 
 

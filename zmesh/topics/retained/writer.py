@@ -1,4 +1,9 @@
-"""``RetainedWriter``: copies the retained values of this node's typed topics from memory to the store."""
+"""``RetainedWriter``: copies the retained values of this node's typed topics from memory to the store.
+
+The store has one *register* for each topic and key, and is written through *servers* (see ``channel.py``). A message is
+*pending* until a server has confirmed it. Clearing a value writes a *tombstone*: a value with an empty payload, which
+supersedes older values.
+"""
 
 from __future__ import annotations
 
@@ -67,9 +72,10 @@ class RetainedWriter:
         # This counts the pins of each topic.
         self._in_use: Counter[str] = Counter()
         self._pending: dict[RegisterId, RetainedMessage] = {}
-        # A timestamp has whole milliseconds, so this has the exact time of publication of the pending messages. One
-        # that is written again has no entry: it counts from the start of its millisecond, and cannot win a second race.
-        # The times are without the wall clock's steps, because the clock may be set before the write.
+        # A message's timestamp has whole milliseconds, so this keeps the exact publication time of each pending
+        # message. A message that is rewritten later has no entry, and uses the start of its millisecond. So a rewrite
+        # cannot replace a value that has already superseded the message. The times exclude the wall clock's steps,
+        # because the clock may be set before the write.
         self._published_at_us: dict[RegisterId, int] = {}
         # The store has declined these values, because they are too large or their shard is full.
         self._declined: set[RegisterId] = set()
@@ -159,7 +165,8 @@ class RetainedWriter:
         memory = self._memory_of(topic)
         message = None if memory is None else memory.last_of(key)
         if message is not None and message.number == number:
-            # The copy keeps the confirmation of an earlier write from removing the entry.
+            # Queue a copy. A write without the ttl may be in flight, and its confirmation removes the pending message
+            # if that is still the same object.
             self._add(topic, [replace(message)])
 
     def _cancel_ttl(self, register: RegisterId) -> None:
@@ -180,7 +187,7 @@ class RetainedWriter:
             memory.discard(key, number)
 
     async def clear(self, topic: str, key: str, from_agent: int) -> None:
-        """Replace a value with a tombstone, and try to write that. Otherwise a new subscriber could read the value."""
+        """Replace a value with a tombstone, and try to store it at once, so that no new subscriber reads the value."""
         published = self._groups.publisher.published.get(topic)
         if published is not None:
             published.flush()
@@ -223,7 +230,7 @@ class RetainedWriter:
                 self._add(topic, memory.last_records(MAX_KEYS))
 
     def _limit_pending(self) -> None:
-        """While the store is unavailable, the limits of the memory also apply to the values that wait for it."""
+        """Bound the pending values while the store is unavailable, by dropping those that are no longer in memory."""
         is_large = sum(len(message.payload) for message in self._pending.values()) > PAGE_BYTES
         for register, message in list(self._pending.items()):
             if not message.payload or self._is_in_memory(register):

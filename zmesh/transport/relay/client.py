@@ -1,4 +1,9 @@
-"""The client side of a relay: the handshake of each connection to it, and the tunnel of a relayed node."""
+"""The client side of a relay: the handshake of each connection to it, and the tunnel of a relayed node.
+
+A *relayed node* cannot be dialled, for example because it is behind a NAT. It keeps a control connection, its *tunnel*,
+open to a *relay*. Another member reaches the node by making a *call* to that relay. The relay announces the call
+through the tunnel, the node *answers* with a new connection, and the relay joins the two connections.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,8 @@ REDIAL_S: Final = 0.25
 # A tunnel's timeout covers at least this many pings.
 MIN_PINGS: Final = 4
 MAX_PING_S: Final = 0.5
-# Once a new connection to the relay has worked, a suspect tunnel has this share of the timeout as a grace period.
+# If a tunnel is suspected to be dead, the node tries a new connection to the relay. If that works, the tunnel must
+# respond within a grace period, which is this fraction of its timeout.
 GRACE_SHARE: Final = 1 / 16
 # A tunnel becomes suspect when it has been silent for this many grace periods.
 DOUBT_AFTER: Final = 3

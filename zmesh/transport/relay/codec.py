@@ -1,4 +1,9 @@
-"""The bytes between a relay and the members that use it (docs/spec/16-relays.md)."""
+"""The wire format between a relay and the members that use it (docs/spec/16-relays.md).
+
+A relay forwards connections to *relayed nodes*, which cannot be dialled directly. Each connection to a relay begins
+with a handshake, in which the member sends a ``RelayRequest`` and gets a ``Reply``. A relayed node keeps one such
+connection open as its *tunnel*. Through it, the node sends pings, and the relay sends ``RelaySignal`` messages.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ class SignalKind(enum.IntEnum):
 
 
 class RelayRequest(NamedTuple):
-    """What a member sends with its first packet. The proofs of both sides cover it."""
+    """What a member sends with its first packet. The handshake's key proofs also authenticate these fields."""
 
     purpose: RelayPurpose
     # The incarnation of the relayed node or, in an answer, the number of the call.

@@ -1,4 +1,8 @@
-"""Plain TCP connections of the relay's thread, and the pipes that join two of them."""
+"""Plain TCP connections of the relay's thread, and the pipes that join two of them.
+
+A *pipe* copies bytes between two connections, in both directions. A periodic *sweep* closes idle pipes, so idle times
+are counted in sweeps.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ SMALL_CHUNK_BYTES: Final = 4096
 SWEEP_S: Final = 5.0
 # A pipe is closed after ten idle minutes. Its users connect again when they need to.
 IDLE_SWEEPS: Final = 120
-# The idle limit of a pipe of which one end has closed.
+# Once one end of a pipe has closed, the pipe may be idle for only this many sweeps.
 CLOSING_SWEEPS: Final = 2
 # How long accepting pauses after a failure, such as a lack of file descriptors.
 ACCEPT_PAUSE_S: Final = 0.2
@@ -35,7 +39,7 @@ class _Owned(socket.socket):
 
 
 def own(plain: socket.socket) -> socket.socket:
-    """Take over a TCP socket. It should end by ``close_direct``."""
+    """Take over a TCP socket, and make it non-blocking with keepalives. Close the result with ``close_direct``."""
     connection = _Owned(plain.family, plain.type, plain.proto, plain.detach())
     connection.setblocking(False)
     set_no_delay(connection)
@@ -101,7 +105,11 @@ async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str
 
 
 class Pipes:
-    """All pipes of a thread. Each has *owners*, by which they are counted and closed."""
+    """All pipes of a thread.
+
+    Each pipe is tagged with *owners*, which are any hashable values, such as a node's name or a tunnel. Callers can
+    count an owner's pipes to enforce a limit, or close them all.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -157,7 +165,7 @@ class Pipes:
 
 
 class Pipe:
-    """Two joined connections. One is only read while the other has taken all that was read before.
+    """Two joined connections. Each is read only when all its earlier data has been written to the other.
 
     So a slow receiver causes backpressure on the sender, and a pipe holds at most one chunk for each direction.
     """

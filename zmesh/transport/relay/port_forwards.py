@@ -1,5 +1,8 @@
 """Loopback ports that forward to the ports of relayed nodes, so that ZeroMQ's sockets can connect as usual.
 
+A relayed node can be reached only by a *call*: a connection that a relay forwards after a handshake, which ZeroMQ
+cannot perform. So ZeroMQ connects to a local port instead, and this module makes the call and copies the bytes.
+
 ZeroMQ's option ``SOCKS_PROXY`` is not used. With libzmq 4.3.5 it aborts the process if a socket is closed after the
 proxy has refused it, and it reads past the end of a buffer if the proxy's answer comes in pieces.
 """
@@ -25,7 +28,8 @@ LOOPBACK: Final = "127.0.0.1"
 MAX_CALLS: Final = 16
 # A connection whose call has failed is closed only after this delay, because ZeroMQ reconnects at once.
 FAILURE_DELAY_S: Final = 0.25
-# The interval between two sweeps. A ZeroMQ socket that needs a port is connected, or tries to connect more often.
+# Unused ports are closed at this interval. A ZeroMQ socket that still needs its port is either connected, or retries
+# more often than this.
 UNUSED_S: Final = 30.0
 
 # A connection to a relayed node, and the owners of its pipe.
@@ -50,7 +54,7 @@ class PortForwards:
     """
 
     def __init__(self, call: Callable[[str, int], Awaitable[Called]], pipes: Pipes, tasks: Tasks) -> None:
-        """``call(host, port)`` raises ``OSError``. Each pipe is also owned by this object."""
+        """``call(host, port)`` connects through a relay, or raises ``OSError``. This object co-owns each pipe."""
         self._call = call
         self._pipes = pipes
         self._tasks = tasks

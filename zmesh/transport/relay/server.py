@@ -1,5 +1,8 @@
 """The relay: accepts the tunnels of relayed nodes, and joins callers with these nodes.
 
+A *relayed node* cannot be dialled, so it keeps a control connection, its *tunnel*, open to the relay. A *call* is
+another member's request to be connected to such a node. A *pipe* copies the bytes between the two.
+
 Every connection comes from a member that proves its key. A relay only joins connections that others have opened, so it
 has no code that dials.
 """

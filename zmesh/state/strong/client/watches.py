@@ -1,4 +1,8 @@
-"""``WatchClient``: keeps watches running when their member is lost."""
+"""``WatchClient`` keeps this node's watches of strong keys running when the node that serves them is lost.
+
+A *watch* streams the changes of a key or a prefix. Any *member* (here, a node that runs a Raft replica) can serve it.
+The client remembers the next revision that each watch needs, so another member can continue without a gap.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class WatchClient:
     """The watches of this node on strong keys. If the member that serves a watch is lost, another one continues it.
 
     Followers learn of a commit some milliseconds after the leader, so a watch can prefer the leader, and move with the
-    leadership. If the leader fails to serve it, it stays at another member until there is a new leader.
+    leadership. If the leader fails to serve the watch, the watch stays at another member until there is a new leader.
     """
 
     def __init__(
@@ -160,7 +164,10 @@ class WatchClient:
         return self._leaders[-1] if self._leaders else ""
 
     def update_leaders(self, claimants: Sequence[str]) -> None:
-        """Move the watches that prefer the leader to the latest claimant: a stalled leader keeps its claim."""
+        """Record which nodes claim to lead, and move the watches that prefer the leader.
+
+        The newest claim wins, because a stalled former leader does not withdraw its claim.
+        """
         before = self._leader
         self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
         leader = self._leader
@@ -174,7 +181,7 @@ class WatchClient:
                 self._begin(watch.number)
 
     def _renumber(self, watch: _Watch) -> None:
-        """Give a watch a new number, so that changes still on their way cannot be taken for its new beginning."""
+        """Give a watch a new number before it restarts, so that late messages for its old number are ignored."""
         del self._watches[watch.number]
         self._unconfirmed.pop(watch.number, None)
         watch.number = next(self._numbers)
@@ -224,7 +231,10 @@ class WatchClient:
             self._fail(message.watch, NetworkError(reason))
 
     def _broken(self, message: WatchBroken, watch: _Watch) -> None:
-        """Continue at another member. One that has just loaded a snapshot lacks changes that the others still keep."""
+        """Restart a watch that its member has ended, or fail the watch if no member has the changes that it needs.
+
+        A member that has just loaded a snapshot lacks changes that the others still keep, so every member is tried.
+        """
         if message.oldest <= watch.since:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, message.watch)
@@ -294,7 +304,8 @@ class _Watch:
         # This leader was asked, and is not preferred again until some member has accepted the watch.
         self.tried_leader = ""
         self.watched = watched
-        # These members have sent changes under this number while the watch was elsewhere.
+        # These members sent changes while another member was serving the watch, so the changes were dropped. The watch
+        # needs a new number before it can return to one of them.
         self.ignored: tuple[str, ...] = ()
         # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
         self.searched: set[str] = set()
@@ -302,6 +313,7 @@ class _Watch:
         self.since = since
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
+        # These two count the changes that have arrived, but that the reader has not taken yet.
         self.waiting = 0
         self.waiting_bytes = 0
         # If this is true, the watch pauses instead of failing while the policy forbids it.
