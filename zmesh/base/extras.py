@@ -1,7 +1,6 @@
 """The optional dependencies of zmesh, and the command that installs them."""
 
 import importlib.util
-import shlex
 import sys
 from typing import Final
 
@@ -25,13 +24,15 @@ def install_advice(extra: str) -> str:
     """
     import shutil  # It is slow to import, and every client loads this module.
 
-    from zmesh.base.system import quote_program
+    from zmesh.base.system import quote_argument, quote_program
 
-    python = quote_program(sys.executable or "python3")
+    executable = sys.executable or "python3"
+    python = quote_program(executable)
     if importlib.util.find_spec("pip") is not None:
         installer = f"{python} -m pip install"
     elif shutil.which("uv") is not None:
-        installer = f"uv pip install --python {python}"
+        installer = f"uv pip install --python {quote_argument(executable)}"
     else:
         installer = f"{python} -m ensurepip && {python} -m pip install"
-    return f"install the '{extra}' extra with: {installer} {shlex.join(EXTRAS[extra])}"
+    requirements = " ".join(map(quote_argument, EXTRAS[extra]))
+    return f"install the '{extra}' extra with: {installer} {requirements}"

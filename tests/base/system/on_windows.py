@@ -147,6 +147,9 @@ class Safety(unittest.IsolatedAsyncioTestCase):
         (self.public / "greeter.py").write_text("async def greet(message): ...")
         assert len(load_definitions(f"{self.public / 'greeter.py'}:greet")) == 1
 
+    def test_advice_quotes_requirements_for_cmd_and_powershell(self):
+        assert system.quote_argument("starlette>=1.0") == '"starlette>=1.0"'
+
     async def test_node_that_finds_nobody_names_the_firewall(self):
         with socket.socket() as silent:
             silent.bind(("127.0.0.1", 0))

@@ -325,12 +325,6 @@ while True:
     time.sleep(0.05)
 """
 
-SUBSCRIBER = """
-@zmesh.subscriber("visits", queue="counters", durable=True)
-def count(name: str) -> None:
-    print("visit of", name)
-"""
-
 # Like docker-proxy, this forwards a range of loopback ports to the founder.
 PORT_PROXY = """
 import asyncio, contextlib, sys
@@ -451,7 +445,8 @@ def test_a_deploy_of_an_own_image_updates_its_packages_and_fails_no_call(engine:
 
 @pytest.mark.slow
 def test_a_web_container_calls_a_function_and_publishes_durably(engine: Engine) -> None:
-    image = {"/app:ro": files_of_guide(engine, SUBSCRIBER), "/var/tmp": engine.volume()}
+    (subscriber,) = re.findall(r"```py\n(@zmesh.subscriber.*?)```", GUIDE, re.DOTALL)
+    image = {"/app:ro": files_of_guide(engine, subscriber), "/var/tmp": engine.volume()}
     founder = compose_up(engine, ["founder", "invitation"])["founder"]
     worker = start_service(engine, "worker", image)
     worker.wait_until_ready(HEALTH_CHECK)

@@ -873,9 +873,14 @@ def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
 
 def quote_program(path: str) -> str:
     """A program's path, as the user types it to begin a shell command."""
+    return quote_argument(path)
+
+
+def quote_argument(argument: str) -> str:
+    """A path or a requirement, as the user types it after a program's name."""
     import shlex
 
-    return shlex.quote(path)
+    return shlex.quote(argument)
 
 
 def prepare_output() -> None:

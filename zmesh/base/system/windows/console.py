@@ -63,6 +63,10 @@ def quote_program(path: str) -> str:
     return f'& "{path}"'  # PowerShell runs a quoted path only with this operator.
 
 
+def quote_argument(argument: str) -> str:
+    return f'"{argument}"'  # cmd.exe does not know single quotes.
+
+
 def prepare_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # The stream may have no descriptor.
