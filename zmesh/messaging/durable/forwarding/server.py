@@ -211,11 +211,11 @@ class ForwardingServer:
         self._locator.prepare_delivery()
 
 
-async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set[str]:
+async def _recall(outbox: DurableOutbox, node_id: str, recalled: set[str]) -> set[str]:
     """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
 
     def is_wanted(span: StoredSpan) -> bool:
-        return span.origin == node_id and ticket_of(span) in tickets
+        return span.origin == node_id and ticket_of(span) in recalled
 
     with suppress(JournalError):
         async with outbox.assigner.holding(is_wanted, deletes=True) as rows:
@@ -223,4 +223,4 @@ async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set
             return set(map(ticket_of, rows))
     # The journal has failed, and may have deleted some spans. Report all as deleted, so that the sender sends them
     # again: a duplicate is better than a loss.
-    return tickets
+    return recalled

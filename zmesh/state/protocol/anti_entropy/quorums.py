@@ -114,9 +114,9 @@ class QuorumExchange:
         if request.ticket not in self.ack_requests:
             return []
         if change is not None and set(change.removed).issuperset(request.removed):
-            added = {item.dot for item in change.added}
+            added_dots = {item.dot for item in change.added}
             # The key may also have items of other writers, which must be acknowledged too.
-            if added.issuperset(copy.shard.committed_items(request.key)):
+            if added_dots.issuperset(copy.shard.committed_items(request.key)):
                 self._sent_tickets.setdefault(request.ticket, {})
                 return [request.ticket]
         self._send_request(copy, request, copy.replicas)
