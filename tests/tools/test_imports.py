@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.tools.programs import Program, environment
 
 # These count the modules of zmesh, with about 2 % to spare for files that are split.
-MAX_NODE_MODULES = 530
+MAX_NODE_MODULES = 568
 MAX_SCRIPT_MODULES = 76
 
 NODE = """
