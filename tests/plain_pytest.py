@@ -1,5 +1,7 @@
 """A plugin of pytest for a contributor's first steps: ``pytest`` without a selection, and a new ``async def`` test."""
 
+from __future__ import annotations
+
 import inspect
 
 import pytest

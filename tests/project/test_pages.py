@@ -101,7 +101,8 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 
 OPTIONS_OF_OTHERS = {
     *("--filename", "--from-file"),  # of kubectl
-    *("--upgrade", "--prefer-binary"),  # of pip
+    *("--upgrade", "--prefer-binary", "--requirement"),  # of pip
+    *("--build", "--no-deps", "--project-name"),  # of Docker Compose
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
         "--install",
