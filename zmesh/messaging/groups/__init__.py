@@ -12,7 +12,8 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``publisher``: all published topics, and their subscribers.
 - ``topics``: one published topic, from ``append`` to the frame, and its rate.
 - ``broadcast_topic``: the topic of broadcasts, with its history.
-- ``subscriber``: the subscriptions to peers, and the replay of retained messages.
+- ``subscriber``: receiving, delivering and acknowledging the frames of all peers.
+- ``peer_subscription``: the connection to one publisher, its topics, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
 - ``backpressure``: when a publisher waits for its subscribers, and when it continues without them.

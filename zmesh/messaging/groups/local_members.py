@@ -1,6 +1,10 @@
 """Tracks which local agents have joined which groups, and maps group names to PUB/SUB topics.
 
 ``LocalMembers`` delivers each published frame to those agents, whether it comes from a peer or from this node.
+
+A *frame* holds messages that were published together. Within it, a *record group* is a run of messages from one agent.
+A frame's ``Origin`` names the publishing node and the group. A *sealed* message is encrypted end to end, and to *open*
+it means to decrypt it. On the wire, such a message has ``SEALED`` added to its message type.
 """
 
 from __future__ import annotations
@@ -47,8 +51,8 @@ logger = logging.getLogger("zmesh.publish")
 NORMAL = int(MessagePriority.NORMAL)
 HIGH = int(MessagePriority.HIGH)
 # These aliases avoid enum lookups on the hot path.
-_TYPE = MessageType.BROADCAST
-_RANK = MessagePriority.NORMAL
+_BROADCAST_TYPE = MessageType.BROADCAST
+_NORMAL_PRIORITY = MessagePriority.NORMAL
 
 BROADCAST_TOPIC: Final = b"*\0"
 # The first byte of a topic gives its type: a group, a wildcard pattern, or a ``newest=True`` subscription.
@@ -86,7 +90,7 @@ def group_of(topic: bytes) -> str | None:
 
 
 # ``LocalMembers`` caches the receiving agents of at most this many topics, as many as a node tracks for one peer.
-MAX_FOUND: Final = 20_000
+MAX_CACHED_TOPICS: Final = 20_000
 # A peer can subscribe to this many wildcard patterns. The limit bounds the cost of matching each new group.
 MAX_PATTERNS_PER_NODE: Final = 1_000
 
@@ -110,11 +114,14 @@ class PublishedMessages(Struct, gc=False):
     @property
     def is_durable(self) -> bool:
         """Whether this is a PUB/SUB copy of a durable message. Only subscribers with an older zmesh need the copy."""
+        # In a group, only sealed messages and these copies have options.
         return self.options is not None and self.options.message_type < SEALED
 
 
 def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
-    return [opened for record in records if (opened := opened_record(runtime, origin, record)) is not None]
+    """Return retained messages with their payloads in plaintext, leaving out those that are refused."""
+    opened = [opened_record(runtime, origin, record) for record in records]
+    return [record for record in opened if record is not None]
 
 
 def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
@@ -142,17 +149,31 @@ def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage)
 def published_messages(
     record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
-    """Return a lazy iterator over the messages of a record group, numbered from ``first``."""
+    """Return a lazy iterator over the messages of a record group, numbered from ``first``.
+
+    This runs for every message, so it passes arguments by position, and loops with ``map``, which runs in C.
+    """
     payloads = record_group.payloads
     sender = record_group.from_agent
     keys = record_group.keys
     encoding = record_group.encoding
     messages: Iterator[ReceivedMessage]
     if len(payloads) == 1 and keys is None:
-        name = f"{origin.id_prefix}{first:x}"
-        messages = iter(
-            (ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, encoding, origin, first),)
+        message_id = f"{origin.id_prefix}{first:x}"
+        message = ReceivedMessage(
+            sender,
+            None,  # to_agent
+            payloads[0],
+            _BROADCAST_TYPE,
+            timestamp,
+            0,  # ttl
+            _NORMAL_PRIORITY,
+            message_id,
+            encoding,
+            origin,
+            first,
         )
+        messages = iter((message,))
     else:
         key_columns: tuple[Iterable[object], ...] = ()
         if keys is not None:
@@ -161,12 +182,12 @@ def published_messages(
         messages = map(
             ReceivedMessage,
             repeat(sender),
-            repeat(None),
+            repeat(None),  # to_agent
             payloads,
-            repeat(_TYPE),
+            repeat(_BROADCAST_TYPE),
             repeat(timestamp),
-            repeat(0),
-            repeat(_RANK),
+            repeat(0),  # ttl
+            repeat(_NORMAL_PRIORITY),
             message_ids(origin.id_prefix, first, len(payloads)),
             repeat(encoding),
             repeat(origin),
@@ -211,7 +232,9 @@ class Newcomers:
         may_publish = self._access.may_publish
         for record_group in record_groups:
             if may_publish(node_id, group, record_group.from_agent) is None:
-                return now < self._until.setdefault(node_id, now + self._wait_s)
+                # The policy cannot decide, because it does not know the agent.
+                deadline = self._until.setdefault(node_id, now + self._wait_s)
+                return now < deadline
         if self._until:
             self._until.pop(node_id, None)
         return False
@@ -283,7 +306,9 @@ class LocalMembers:
 
     def is_received(self, topic: bytes) -> bool:
         """Whether any local agent subscribes to ``topic``, directly or through a wildcard pattern."""
-        return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self.members_of(topic))
+        if topic == BROADCAST_TOPIC or topic in self._members:
+            return True
+        return bool(self._patterns and self.members_of(topic))
 
     def is_received_by(self, agent_id: int, topic: bytes) -> bool:
         """Whether the agent subscribes to ``topic``, directly or through a wildcard pattern."""
@@ -335,7 +360,9 @@ class LocalMembers:
             agents = [agent_id for joined, agent_id in self.all() if overlaps(joined, group)]
         else:
             agents = list(self.members_of(topic))
-        return [agent_id for agent_id in agents if not (is_own and self._own_topics.get(agent_id) == topic)]
+        if not is_own:
+            return agents
+        return [agent_id for agent_id in agents if self._own_topics.get(agent_id) != topic]
 
     def all(self) -> list[tuple[str, int]]:
         """Return all memberships as (group or pattern, agent id) pairs."""
@@ -352,12 +379,12 @@ class LocalMembers:
         group = group_of(topic) or ""
         wanted = dict(self._members.get(topic, ()))
         for agent_id in self.members_of(topic):
-            by_pattern = (
-                members[agent_id]
-                for other, members in self._members.items()
-                if other[0] == PATTERN and agent_id in members and matches(group_of(other) or "", group)
-            )
-            wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
+            largest = max(wanted.get(agent_id, 0), 0)
+            for joined_topic, members in self._members.items():
+                is_agents_pattern = joined_topic[0] == PATTERN and agent_id in members
+                if is_agents_pattern and matches(group_of(joined_topic) or "", group):
+                    largest = max(largest, members[agent_id])
+            wanted[agent_id] = largest
         return wanted
 
     def deliver(  # noqa: C901  # Splitting this hot path would add calls.
@@ -378,12 +405,17 @@ class LocalMembers:
 
         ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
         agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
+        ``busy_notices`` tells publishers that this node is making progress while handlers work through a long batch.
         """
         if frame.options is not None or self._runtime.access.policy is not None:
-            opened = self._open(origin, frame)
-            if opened is None or (origin.group and frame.is_durable):
+            opened = self._unseal(origin, frame)
+            if opened is None:
+                return 0
+            if origin.group and frame.is_durable:
+                # The members get this message through durable delivery instead.
                 return 0
             frame = opened
+
         mailboxes = self._mailboxes
         first = frame.first
         record_groups = frame.record_groups
@@ -394,31 +426,37 @@ class LocalMembers:
             message_count = len(record_groups[0].payloads)
         else:
             message_count = sum(len(record_group.payloads) for record_group in record_groups)
+        # For flow control, each message counts as an equal share of the frame.
         credit_bytes = frame.size // message_count
-        held = 0
+
+        held_bytes = 0
         for record_group in record_groups:
             length = len(record_group.payloads)
-            if not is_own and not self._runtime.access.may_publish(
-                origin.node_id, origin.group, record_group.from_agent
-            ):
+            sender = record_group.from_agent
+            if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, sender):
                 self._refuse(origin, record_group, first)
                 first += length
                 continue
             trace = record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None
             if trace is not None:
                 self._runtime.tracing.follow(trace)
+
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
                 if mailbox is None:
                     continue
-                if is_own and agent_id == record_group.from_agent:
+                if is_own and agent_id == sender:
                     self._own_topics[agent_id] = topic
                     continue
+
+                # An agent that has fallen too far behind gets no credit, and misses these messages.
                 urgent_bytes = credit_bytes * length if frame.priority >= HIGH else 0
                 credit = slow_consumers.credit_for(agent_id, source, topic, urgent_bytes)
                 if credit is None:
                     slow_consumers.skip(agent_id, origin, first, length)
                     continue
+
+                # A mailbox that drops messages when it is full needs no backpressure, unless a replay holds them.
                 is_replaying = agent_id in replays
                 credit_window = UNMETERED if mailbox.drops and not is_replaying else credit
                 messages = published_messages(record_group, first, frame.timestamp, origin, trace)
@@ -428,15 +466,16 @@ class LocalMembers:
                 batch.trace = trace or NO_TRACE
                 if not is_plain:
                     self._apply_options(batch, frame)
-                unfinished = replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch)
-                if unfinished:
-                    held += slow_consumers.hold(credit, credit_bytes * unfinished)
+
+                unhandled = replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch)
+                if unhandled:
+                    held_bytes += slow_consumers.hold(credit, credit_bytes * unhandled)
             first += length
-        return held
+        return held_bytes
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
         """Yield a frame's messages for an observer, such as ``zmesh listen``, after decryption and policy checks."""
-        opened = self._open(origin, frame)
+        opened = self._unseal(origin, frame)
         if opened is None or frame.is_durable:
             return
         first = frame.first
@@ -448,9 +487,10 @@ class LocalMembers:
                 self._refuse(origin, record_group, first)
             first += len(record_group.payloads)
 
-    def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
+    def _unseal(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
         """Decrypt a frame if it is encrypted. Returns None if that fails, or if required encryption is missing."""
-        if frame.options is None or frame.options.message_type < SEALED:
+        is_sealed = frame.options is not None and frame.options.message_type >= SEALED
+        if not is_sealed:
             if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
                 return frame
             first = frame.first
@@ -460,6 +500,8 @@ class LocalMembers:
                 )
                 first += len(record_group.payloads)
             return None
+
+        # A sealed message always has a frame of its own.
         (record_group,) = frame.record_groups
         purpose = purpose_of_publication(record_group.from_agent, origin.group)
         try:
@@ -487,7 +529,9 @@ class LocalMembers:
         )
 
     def _apply_options(self, batch: Batch, frame: PublishedMessages) -> None:
-        if (options := frame.options) is not None:
+        """Give a batch the frame's options, priority and expiry time."""
+        options = frame.options
+        if options is not None:
             batch.messages = messages_with_options(batch.messages, options)
             batch.priority = options.priority
             if options.ttl_ms:
@@ -527,7 +571,9 @@ class LocalMembers:
     def has_receiver(self, topic: bytes, sender: int) -> bool:
         """Whether a local agent other than ``sender`` receives ``topic``."""
         agents = self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic)
-        return len(agents) > (1 if sender in agents else 0)
+        if sender in agents:
+            return len(agents) > 1
+        return len(agents) > 0
 
     def _receivers_of(self, topic: bytes) -> Sequence[int]:
         return list(self._mailboxes) if topic == BROADCAST_TOPIC else self.members_of(topic)
@@ -536,7 +582,7 @@ class LocalMembers:
         """Return the ids of the agents that subscribe to ``topic``, without duplicates."""
         found = self._receivers_by_topic.get(topic)
         if found is None:
-            if len(self._receivers_by_topic) >= MAX_FOUND:
+            if len(self._receivers_by_topic) >= MAX_CACHED_TOPICS:
                 self._receivers_by_topic.clear()
             members = dict.fromkeys(self._members.get(topic, ()))
             if topic[0] == GROUP and self._patterns:

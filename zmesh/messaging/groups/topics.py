@@ -5,6 +5,16 @@ messages as one frame.
 
 A frame normally goes to the PUB socket, which copies it to all subscribers. Very large frames go over each subscriber's
 link instead, and so do batches of many topics. An urgent frame takes both paths, because either path may be congested.
+
+Terms:
+
+- A *link* is the reliable connection to one peer. It also carries acknowledgements and *repairs* (retransmissions).
+- A *record group* is a run of messages in a frame that share their sender, encoding and trace headers.
+- An *urgent* message has the priority HIGH or CRITICAL.
+- *Credit* is the number of bytes that flow control still allows. The *budget* is the part of the credit that the
+  current frame may use (see ``SendQueue``).
+- A subscriber's *position* is the next message number that it expects. A *lagging* subscriber has fallen so far behind
+  that the publisher no longer waits for it.
 """
 
 from __future__ import annotations
@@ -111,8 +121,11 @@ MAX_BURST_BYTES: Final = 512 * 1024
 # When the flow control window is full, urgent frames may still use a fixed number of extra bytes. Each urgent frame
 # counts as at least this size, so that a flood of tiny frames cannot fit into those bytes.
 URGENT_FRAME_BYTES: Final = 1024
+# ``TopicMeter`` averages its rates over periods of this length, and remembers this many publishing agents.
 RATE_PERIOD_S: Final = 5.0
 MAX_LISTED_AGENTS: Final = 8
+# No agent has this id.
+NO_SENDER: Final = -1
 
 
 class TopicMeter:
@@ -168,7 +181,10 @@ class FlushBatch:
     def open(self, node_id: str) -> bool:
         """Start collecting frames for a node. Returns False if it is not connected, or its link is congested."""
         link = self._links.by_node.get(node_id)
-        if link is None or not link.is_reachable or (room := link.room_for_repairs()) <= 0:
+        if link is None or not link.is_reachable:
+            return False
+        room = link.room_for_repairs()
+        if room <= 0:
             return False
         self.frames[node_id] = []
         self.room_bytes = min(self.room_bytes, room)
@@ -220,7 +236,9 @@ class TopicFlusher:
 
     def send_now(self) -> None:
         """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
-        for topic in self._send_together() if self._unsent else ():
+        if not self._unsent:
+            return
+        for topic in self._send_together():
             self._undelivered[topic] = None
             topic.send_pending()
 
@@ -237,9 +255,15 @@ class TopicFlusher:
         due = self._unsent
         self._unsent = {}
         # Batching pays off for many topics. For a steady stream (see ``pacing.py``), it also does if it saves packets.
-        if len(due) >= MANY_TOPICS or (self.pace.points >= START_POINTS and _needs_fewer_packets_on_links(due)):
+        is_steady_stream = self.pace.points >= START_POINTS
+        if len(due) >= MANY_TOPICS or (is_steady_stream and _needs_fewer_packets_on_links(due)):
             batch = FlushBatch(self._runtime, self._links)
-            due = {topic: None for topic in due if not topic.flush_into(batch)}
+            remaining: dict[PublishedTopic, None] = {}
+            for topic in due:
+                is_flushed = topic.flush_into(batch)
+                if not is_flushed:
+                    remaining[topic] = None
+            due = remaining
             batch.send()
             self._positions.frames_published(batch.now, MANY_TOPICS)
             self._runtime.timers.wake(TimerGroup.TOPICS)
@@ -286,13 +310,20 @@ class PublishedTopic(SendQueue):
     window.
 
     Each frame also goes to local agents, to the store of retained messages, and to ``newest=True`` subscribers.
+
+    A message passes through three stages:
+
+    1. ``append`` adds it to ``_record_groups``, the frame that is being built.
+    2. ``flush`` sends the frame to other nodes, and queues it in ``_undelivered``.
+    3. ``end_tick`` delivers the queued frames to local agents, from a callback of the event loop.
     """
 
     __slots__ = (
         "_encoding",
         "_expiring",
-        "_held_here_bytes",
+        "_last_critical",
         "_last_urgent",
+        "_local_backlog_bytes",
         "_next",
         "_options",
         "_overdrawn_bytes",
@@ -331,8 +362,8 @@ class PublishedTopic(SendQueue):
         # This node's record has listed the group among its ``publications`` since this time.
         self.listed_at: float | None = None
         # ``append_plain`` has a fast path for consecutive messages from one agent: it appends them to ``_payloads``.
-        # ``sender`` is that agent's id, or -1 while the fast path is off.
-        self.sender = -1
+        # ``sender`` is that agent's id, or ``NO_SENDER`` while the fast path is off.
+        self.sender = NO_SENDER
         self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
@@ -344,21 +375,25 @@ class PublishedTopic(SendQueue):
         # The trace headers and the encoding are those of the last entry of ``_record_groups``.
         self._trace: TraceHeaders | None = None
         self._encoding = BYTES
-        # This pair holds two sequence numbers: (latest HIGH or CRITICAL frame, latest CRITICAL frame).
-        self._last_urgent = (0, 0)
+
+        # The numbers of the latest HIGH or CRITICAL frame, and of the latest CRITICAL frame. 0 means none.
+        self._last_urgent = 0
+        self._last_critical = 0
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
         self._overdrawn_bytes = 0
         self._next = past.next_record  # the number of the next message
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
         self.undelivered_bytes = 0
-        self._held_here_bytes = 0
+        # Local agents have yet to handle this many bytes, including the undelivered ones.
+        self._local_backlog_bytes = 0
         # These are the numbers of the latest run of messages with a ttl, and the longest ttl among them.
         self._expiring = range(0)
         self._ttl_s = 0.0
         self._receipts = AckWaiters(runtime.loop)
         if parts.throttles.groups:
-            self.refill(min(runtime.window_bytes, max(0, parts.throttles.room_bytes(self.origin.group))))
+            throttled_room = max(0, parts.throttles.room_bytes(self.origin.group))
+            self.refill(min(runtime.window_bytes, throttled_room))
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
         """Add a message to the next frame. This is a faster ``append`` for small, keyless, normal-priority messages."""
@@ -368,6 +403,7 @@ class PublishedTopic(SendQueue):
             check_encoding(encoding)
             return Receipt(self, self.append(from_agent, payload, encoding=encoding))
         else:
+            # The message begins a new frame. This branch inlines ``_open_record_group``, to save a call.
             self._payloads = payloads = [payload]
             if encoding is BYTES:
                 self._record_groups = [TopicRecordGroup(from_agent, payloads)]
@@ -398,10 +434,11 @@ class PublishedTopic(SendQueue):
             self._priority = priority
         record_groups = self._record_groups
         record_group = record_groups[-1] if record_groups else None
+        # The message can join the last record group only if it shares all of that group's properties.
         if (
             record_group is None
             or record_group.from_agent != from_agent
-            or (record_group.keys is None) is bool(key)  # either all messages of a record group have keys, or none
+            or (record_group.keys is not None) != bool(key)
             or trace is not self._trace
             or encoding is not self._encoding
         ):
@@ -413,26 +450,36 @@ class PublishedTopic(SendQueue):
             size += len(key) if key.isascii() else len(key.encode())
         number = self._next
         self._next = number + 1
-        self.budget = budget = self.budget - size
-        if self.budget_base - budget > self.frame_bytes:
+        self.budget -= size
+        pending_bytes = self.budget_base - self.budget
+        if pending_bytes > self.frame_bytes:
             self.flush()
         return number
 
     def _open_record_group(
         self, from_agent: int, key: str, trace: TraceHeaders | None, encoding: Encoding
     ) -> TopicRecordGroup:
+        """Add an empty record group to the frame, using the smallest wire type that can describe its messages."""
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
         self._payloads = payloads
-        self.sender = from_agent if self._priority == NORMAL and trace is None and not key else -1
+        is_plain = self._priority == NORMAL and trace is None and not key
+        self.sender = from_agent if is_plain else NO_SENDER
         self._trace = trace
         self._encoding = encoding
         if trace is not None:
             self.budget -= sum(len((name + value).encode(errors="replace")) for name, value in trace.items())
-        record_group: TopicRecordGroup
+
         # An urgent frame may overtake other frames, but not the previous one of at least its own priority. ``after`` is
         # the number of that frame.
-        after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
+        if self._priority < HIGH:
+            after = 0
+        elif self._priority == HIGH:
+            after = self._last_urgent
+        else:
+            after = self._last_critical
+
+        record_group: TopicRecordGroup
         if encoding is not BYTES:
             record_group = EncodedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after, encoding)
         elif self._priority != NORMAL:
@@ -490,7 +537,7 @@ class PublishedTopic(SendQueue):
 
     def may_coalesce(self) -> bool:
         """Whether the pending frame may wait for more messages. Local agents get each message in the next tick."""
-        sender = self._record_groups[0].from_agent if len(self._record_groups) == 1 else -1
+        sender = self._record_groups[0].from_agent if len(self._record_groups) == 1 else NO_SENDER
         return self._priority < HIGH and not self._parts.members.has_receiver(self.topic, sender)
 
     @property
@@ -509,23 +556,25 @@ class PublishedTopic(SendQueue):
         parts = self._parts
         group = self.origin.group
         frames = batch.frames
-        if (
-            not record_groups
-            or self._priority != NORMAL
-            or self.budget_base - self.budget > INLINE_BYTES
-            or batch.room_bytes <= 0
-            or self.closed is not None
-            or group is None
-            or not machine.was_published_to
-        ):
+
+        # Broadcasts, and the first frame of a group, need the extra steps of ``_send``.
+        if group is None or not machine.was_published_to:
+            return False
+        has_frame = record_groups and self.closed is None
+        pending_bytes = self.budget_base - self.budget
+        fits_in_batch = pending_bytes <= INLINE_BYTES and batch.room_bytes > 0
+        if not (has_frame and fits_in_batch and self._priority == NORMAL):
             return False
         for node_id, subscriber in machine.subscribers.items():
             # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
             # False makes the caller send the frame on the PUB socket, which drops frames when its queue is full.
-            if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
+            is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
+            if not is_open:
                 return False
+
+        # Encode the frame, and keep it for retransmission, as ``_send`` does.
         self._record_groups = []
-        self.sender = -1
+        self.sender = NO_SENDER
         first = machine.next_record
         count = self._next - first
         now = batch.now
@@ -539,19 +588,21 @@ class PublishedTopic(SendQueue):
             parts.observers.offer(group, first, count, data)
         if parts.throttles.groups:
             parts.throttles.charge(group, size)
+
         batch.room_bytes -= size
         for node_id in machine.subscribers:
             frames[node_id].append(data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.statistics.messages_published += count
         runtime.statistics.bytes_sent += size
+
         # An agent that joins before ``end_tick`` gets the undelivered frames, and must also get those that follow.
         is_received_here = self._undelivered or parts.members.members_of(self.topic)
         if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
             frame = PublishedMessages(record_groups, first, batch.timestamp, size)
             self._offer_to_others(group, frame)
             if is_received_here:
-                self._keep_here(frame)
+                self._queue_for_local_agents(frame)
                 return False
         self._refill()
         return True
@@ -564,27 +615,31 @@ class PublishedTopic(SendQueue):
         self._undelivered = []
         self.undelivered_bytes = 0
         for frame in undelivered:
-            self.release(frame.size - self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True))
+            unhandled_bytes = self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True)
+            self.release(frame.size - unhandled_bytes)
 
     def send_pending(self) -> None:
         """Like ``flush``, but the frame is queued for local delivery only if an agent may need it."""
         if self._undelivered or self._parts.members.count(self.topic):
             self.flush()
-        elif self._send() is not None:
+            return
+        frame = self._send()
+        if frame is not None:
             self._refill()
 
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
-        if (frame := self._send()) is not None:
+        frame = self._send()
+        if frame is not None:
             # Queue the frame for local delivery even if there are no local subscribers. Queued frames use up credit,
             # which forces a task that publishes in a tight loop to yield to the event loop.
-            self._keep_here(frame)
+            self._queue_for_local_agents(frame)
 
-    def _keep_here(self, frame: PublishedMessages) -> None:
+    def _queue_for_local_agents(self, frame: PublishedMessages) -> None:
         """Queue a frame for delivery to local agents. It uses flow control credit until they have handled it."""
         self._undelivered.append(frame)
         self.undelivered_bytes += frame.size
-        self._held_here_bytes += frame.size
+        self._local_backlog_bytes += frame.size
         self._refill()
         if self._parts.flusher.pace.is_scheduled:
             self._parts.flusher.schedule_flush()
@@ -601,12 +656,15 @@ class PublishedTopic(SendQueue):
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
         """Record that a subscriber has every message below ``position``."""
-        if self.machine.receive_position(now, node_id, position):
+        is_all_acknowledged = self.machine.receive_position(now, node_id, position)
+        if is_all_acknowledged:
             self._parts.behind.pop(self, None)
         else:
             self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
             self.skip_too_large(node_id, position)
-        if self.budget_base < self.frame_bytes or self._ticket or self._receipts.waiting:
+        is_short_of_credit = self.budget_base < self.frame_bytes
+        may_have_waiters = self._ticket or self._receipts.waiting
+        if is_short_of_credit or may_have_waiters:
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:  # noqa: C901  # Splitting this hot path would add calls.
@@ -617,26 +675,33 @@ class PublishedTopic(SendQueue):
         runtime = self._runtime
         if not record_groups or self.closed is not None:
             return None
+
         self._record_groups = []
-        self.sender = -1
+        self.sender = NO_SENDER
         first = machine.next_record
         group = self.origin.group
         statistics = runtime.statistics
         count = self._next - first
-        frame = PublishedMessages(
-            record_groups, first, runtime.wall_ns() // 1_000_000, 0, self._options, self._priority
-        )
+        timestamp_ms = runtime.wall_ns() // 1_000_000
+        # The frame's size is 0 until it has been encoded.
+        frame = PublishedMessages(record_groups, first, timestamp_ms, 0, self._options, self._priority)
         data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
             self._offer_to_others(group, frame)
+
         if frame.priority >= HIGH:
-            self._last_urgent = first, first if frame.priority > HIGH else self._last_urgent[1]
+            self._last_urgent = first
+            if frame.priority > HIGH:
+                self._last_critical = first
             self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
         statistics.messages_published += count
-        self.frame_bytes = self._burst_bytes if self.budget <= 0 and count >= BURST_MESSAGES else FRAME_BYTES
+        is_burst = self.budget <= 0 and count >= BURST_MESSAGES
+        self.frame_bytes = self._burst_bytes if is_burst else FRAME_BYTES
+
+        # Keep the frame for retransmission, and count it against flow control.
         now = runtime.clock()
-        direct = machine.published(now, count, data)
+        link_copies = machine.published(now, count, data)
         parts.positions.frames_published(now)
         if parts.throttles.groups:
             parts.throttles.charge(group, size)
@@ -647,6 +712,8 @@ class PublishedTopic(SendQueue):
                 parts.observers.offer(group, first, count, data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.timers.wake(TimerGroup.TOPICS)
+
+        # Send the frame over the links, on the PUB socket, or both.
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
@@ -655,9 +722,9 @@ class PublishedTopic(SendQueue):
         # This call never blocks. A subscriber that lags too far behind misses the frame.
         parts.publish_socket.publish(data)
         if frame.priority >= HIGH and size <= INLINE_BYTES:
-            direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
-        if direct:
-            self.notify_subscribers(direct, frame.priority)
+            link_copies = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
+        if link_copies:
+            self.notify_subscribers(link_copies, frame.priority)
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
@@ -680,8 +747,10 @@ class PublishedTopic(SendQueue):
             parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
 
     def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:
+        """Encode a frame behind its topic. A large payload is kept apart, so that it is not copied."""
         body = record_groups[0].payloads[0]
-        if is_large := len(body) > LAST_CHUNK_BYTES:
+        is_large = len(body) > LAST_CHUNK_BYTES
+        if is_large:
             record_groups = [replace(record_groups[0], payloads=[b""])]
         if frame.options is None:
             encoded = encode(
@@ -690,7 +759,9 @@ class PublishedTopic(SendQueue):
         else:
             fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
             encoded = encode(TopicFrameWithOptions(*fields, record_groups, frame.options))
-        return LargeFrame(frame.first, frame.priority, self.topic + encoded, body) if is_large else self.topic + encoded
+        if is_large:
+            return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
+        return self.topic + encoded
 
     def _send_large(self, frame: LargeFrame) -> None:
         unicast = self._parts.unicast
@@ -705,7 +776,8 @@ class PublishedTopic(SendQueue):
     def skip_too_large(self, node_id: str, position: int) -> None:
         """Tell a subscriber to skip message number ``position`` if the message exceeds the subscriber's size limit."""
         unicast = self._parts.unicast
-        if unicast.is_too_large(node_id, self._runtime.max_message_bytes):
+        has_lower_limit = unicast.is_too_large(node_id, self._runtime.max_message_bytes)
+        if has_lower_limit:
             frame = self.machine.large_at(position)
             if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
@@ -716,7 +788,7 @@ class PublishedTopic(SendQueue):
     @property
     def is_idle(self) -> bool:
         """Whether this topic can be evicted: it has no pending or retained messages, and nobody is waiting on it."""
-        is_busy = self._record_groups or self._undelivered or self._held_here_bytes or self._receipts.waiting
+        is_busy = self._record_groups or self._undelivered or self._local_backlog_bytes or self._receipts.waiting
         is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
         return not is_busy and not is_wanted and self.machine.is_settled
 
@@ -733,6 +805,7 @@ class PublishedTopic(SendQueue):
     def rewind(self, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]) -> tuple[int, int]:
         """Hold earlier frames for a late subscriber, which then requests them. See ``TopicPublisher.rewind``."""
         start = self.machine.rewind(self._runtime.clock(), node_id, since, first, frames)
+        # There is nothing to send, but the call schedules the check for unacknowledged messages.
         self.notify_subscribers(())
         return start
 
@@ -811,16 +884,25 @@ class PublishedTopic(SendQueue):
     def _retain(
         self, retained: RetainedStore, record_groups: Iterable[TopicRecordGroup], first: int, timestamp: int
     ) -> None:
+        """Store a frame's messages for agents that join later."""
         evicted = retained.evicted
         messages = []
-        for each in record_groups:
-            keys = each.keys or [""] * len(each.payloads)
-            # Skip the messages that a later one in the same frame would replace.
-            kept = range(len(keys)) if retained.last > 1 else sorted({key: at for at, key in enumerate(keys)}.values())
-            rest = each.encoding, (trace_of(each) or {}).get(CLASSES_HEADER, "")
+        for record_group in record_groups:
+            payloads = record_group.payloads
+            keys = record_group.keys or [""] * len(payloads)
+            indexes: Iterable[int]
+            if retained.last > 1:
+                indexes = range(len(keys))
+            else:
+                # Skip the messages that a later one in the same frame would replace.
+                last_index_by_key = {key: index for index, key in enumerate(keys)}
+                indexes = sorted(last_index_by_key.values())
+            sender = record_group.from_agent
+            encoding = record_group.encoding
+            classes = (trace_of(record_group) or {}).get(CLASSES_HEADER, "")
             messages += [
-                RetainedMessage(first + at, timestamp, each.from_agent, keys[at], each.payloads[at], *rest)
-                for at in kept
+                RetainedMessage(first + index, timestamp, sender, keys[index], payloads[index], encoding, classes)
+                for index in indexes
             ]
             first += len(keys)
         for message in messages:
@@ -833,10 +915,16 @@ class PublishedTopic(SendQueue):
         """Answer a REPLAY or REPLAY_MORE request with a page of retained messages, which may be empty."""
         end = self.machine.next_record
         retained = self.retained
+        # In REPLAY, ``position`` is how many of the last messages are wanted. In REPLAY_MORE, it is where to continue.
         last = control.position if control.kind is TopicControlKind.REPLAY else 0
-        page = ReplayPage(end if last else min(control.position, end), end, ())
-        if retained is not None:
-            page = retained.page_of_last(last, end) if last else retained.page_from(control.position, end)
+        if retained is None:
+            first = end if last else min(control.position, end)
+            page = ReplayPage(first, end, ())
+        elif last:
+            page = retained.page_of_last(last, end)
+        else:
+            page = retained.page_from(control.position, end)
+
         records = [RetainedRecord(*astuple(record)) for record in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
         data = encode_retained(self.topic, answer)
@@ -868,7 +956,7 @@ class PublishedTopic(SendQueue):
 
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes that local agents have finished with."""
-        self._held_here_bytes -= size
+        self._local_backlog_bytes -= size
         self.update_room()
 
     @property
@@ -884,7 +972,7 @@ class PublishedTopic(SendQueue):
         An agent is stalled after ``wait_s`` seconds without progress. Publishers are blocked when the unhandled
         messages on this node fill the flow control window.
         """
-        is_full = self._held_here_bytes >= self._runtime.window_bytes
+        is_full = self._local_backlog_bytes >= self._runtime.window_bytes
         return is_full and credit.size > credit.waived_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
@@ -905,7 +993,7 @@ class PublishedTopic(SendQueue):
         room = self.machine.room_bytes
         if self._parts.throttles.groups:
             room = min(room, self._parts.throttles.room_bytes(self.origin.group))
-        room_here = self._runtime.window_bytes - self._held_here_bytes
+        room_here = self._runtime.window_bytes - self._local_backlog_bytes
         if room <= 0 or room_here <= 0 or self._parts.history.is_full:
             return -self._overdrawn_bytes
         self._overdrawn_bytes = 0

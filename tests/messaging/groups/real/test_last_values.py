@@ -11,8 +11,8 @@ import pytest
 import zmesh
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, in_loop, node_of, read, until
+from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.publisher import PublishedTopic, Publisher
-from zmesh.messaging.groups.subscriber import topic_of
 
 
 async def publish(agent: zmesh.Agent, group: str, *values: tuple[str, bytes]) -> None:

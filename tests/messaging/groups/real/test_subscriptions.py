@@ -23,7 +23,7 @@ from tests.support.real_meshes import (
 )
 from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.groups import Groups
-from zmesh.messaging.groups.subscriber import topic_of
+from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect
 from zmesh.transport.connections import NodeTransports

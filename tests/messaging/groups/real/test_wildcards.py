@@ -12,8 +12,9 @@ import pytest
 import zmesh
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, in_loop, link_of, until
+from zmesh.messaging.groups.local_members import LocalMembers, topic_of
 from zmesh.messaging.groups.publisher import PatternSubscribers, Publisher
-from zmesh.messaging.groups.subscriber import LocalMembers, Subscriptions, topic_of
+from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.topics import TopicPublisher
 

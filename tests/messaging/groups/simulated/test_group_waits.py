@@ -20,9 +20,8 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
 from tests.support.real_meshes import PATIENCE_S, Ear, agents, link_of, near_size, until
 from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS
-from zmesh.messaging.groups.local_members import MAX_PATTERNS_PER_NODE, conflated_topic_of
+from zmesh.messaging.groups.local_members import MAX_PATTERNS_PER_NODE, LocalMembers, conflated_topic_of, topic_of
 from zmesh.messaging.groups.publisher import MAX_TOPICS_FOR_PEERS
-from zmesh.messaging.groups.subscriber import LocalMembers, topic_of
 from zmesh.testing import inspect_node
 
 KIB = 1024

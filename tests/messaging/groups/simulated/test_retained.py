@@ -10,7 +10,7 @@ from itertools import count, pairwise
 import pytest
 
 from zmesh import AgentMessage, MissedMessages, Retention
-from zmesh.messaging.groups.subscriber import RetainedReplay
+from zmesh.messaging.groups.peer_subscription import RetainedReplay
 from zmesh.testing import Draw, Place, Simulation, direct
 
 NAMES = ("rooms.hall", "rooms.roof")

@@ -18,7 +18,8 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.wildcards import matches
 from zmesh.messaging.groups.local_members import group_of
 from zmesh.messaging.groups.observers import Observers
-from zmesh.messaging.groups.subscriber import PeerSubscription, Subscriptions
+from zmesh.messaging.groups.peer_subscription import PeerSubscription
+from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import MAX_CATCH_UP_ENTRIES, CatchUpReply, CatchUpRequest
 from zmesh.messaging.runtime import NodeRuntime

@@ -20,7 +20,8 @@ from zmesh.messaging.groups.interests.catch_up import CatchUp
 from zmesh.messaging.groups.interests.listing import ListedGroups
 from zmesh.messaging.groups.local_members import group_of
 from zmesh.messaging.groups.observers import Observers
-from zmesh.messaging.groups.subscriber import PeerSubscription, Subscriptions
+from zmesh.messaging.groups.peer_subscription import PeerSubscription
+from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import PublisherInvitation, Withdrawal
 from zmesh.messaging.runtime import NodeRuntime
