@@ -175,8 +175,12 @@ class InvalidArguments(UsageError):
     @property
     def path(self) -> str:
         """The path of the invalid value, such as ``order.items[2].count``, or "" if no single value is at fault."""
-        head, found, rest = str(self).partition(": argument `")
-        return rest.partition("`: ")[0] if found and ": " not in head else ""
+        # Parse the message that ``at`` creates. With an earlier colon, the text is only quoted in another problem.
+        function, separator, path_and_problem = str(self).partition(": argument `")
+        if not separator or ": " in function:
+            return ""
+        path, _, _ = path_and_problem.partition("`: ")
+        return path
 
 
 class UnknownJob(UsageError):

@@ -58,7 +58,10 @@ class NodeReference:
     """
 
     def __init__(self, node: Callable[[], NodeParts], network: object) -> None:
-        """``node()`` returns the current node. It raises ``NotJoined``, or ``UsageError`` outside the node's loop."""
+        """Create a handle for ``network``.
+
+        ``node()`` returns the current node. It raises ``NotJoined``, or ``UsageError`` outside the node's loop.
+        """
         self.node = node
         self.network = network
         # The default caller agent. It is None until the first call.
@@ -77,7 +80,15 @@ class NodeReference:
         if self.agent is None:
             ids = caller_ids(node.plane.runtime.node_id)
             # The agent's handler ignores the broadcasts that it receives.
-            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1, random_ids=ids)
+            self.agent = node.agent_manager.register(
+                agent_id=None,
+                capabilities=(),
+                handler=lambda _: None,
+                metadata=None,
+                health=None,
+                weight=1,
+                random_ids=ids,
+            )
             self.clock = node.plane.runtime.clock
         if server is not None:
             serving_agent = self.serving_agents.get(server)

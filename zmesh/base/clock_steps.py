@@ -23,7 +23,7 @@ class ClockSteps:
     """
 
     def __init__(self, wall_ms: Callable[[], int], steady_clock: Callable[[], float]) -> None:
-        """``steady_clock`` gives seconds, cannot be set, and continues while the machine sleeps."""
+        """Start comparing the clocks. ``steady_clock`` gives seconds, cannot be set, and runs during sleep."""
         self._wall_ms = wall_ms
         self._steady_clock = steady_clock
         # The difference between the two clocks stays constant until the wall clock is set.
@@ -34,7 +34,7 @@ class ClockSteps:
 
     def count(self) -> int:
         """How often the clock has been set, in either direction."""
-        self._compare()
+        self._detect_step()
         return self._count
 
     def offset_ms(self) -> int:
@@ -42,7 +42,7 @@ class ClockSteps:
 
         To correct an earlier timestamp, add the amount by which this sum has changed since the timestamp was taken.
         """
-        self._compare()
+        self._detect_step()
         return self._offset_ms
 
     def skipped_ms(self, within_ms: float) -> int:
@@ -50,11 +50,11 @@ class ClockSteps:
 
         To expire items after an hour, compare their age with one hour plus ``skipped_ms`` of one hour.
         """
-        self._compare()
+        self._detect_step()
         since = self._steady_clock() - within_ms / 1000
         return sum(step.size_ms for step in self._forward if step.noticed_at >= since)
 
-    def _compare(self) -> None:
+    def _detect_step(self) -> None:
         step_ms = self._wall_ms() - round(1000 * self._steady_clock()) - self._origin_ms
         if abs(step_ms) >= MIN_STEP_MS:
             self._origin_ms += step_ms

@@ -1,6 +1,10 @@
 """Per-minute statistics of functions: what one node records, and the sums for a mesh.
 
 Nothing here does I/O or sets a timer. ``node/admin/history.py`` collects each node's records for ``HistoryTotals``.
+
+A *series* has the statistics of one function's calls, or of its jobs. On each node, a ``SeriesRecorder`` fills one
+``MinuteRecord`` per minute, and the ``HistoryRecorder`` holds all series. ``HistoryTotals`` adds up the records of all
+nodes, and produces the ``FunctionHistory`` that users see.
 """
 
 from __future__ import annotations
@@ -143,7 +147,8 @@ class SeriesRecorder:
 
     def sample_queue(self) -> None:
         """Record how many calls are waiting, if any. This keeps the statistics current even when no call finishes."""
-        if self._key[1] == "calls" and self._queue_length():
+        _, kind = self._key
+        if kind == "calls" and self._queue_length():
             self._refresh()
 
     def _refresh(self) -> None:
@@ -255,13 +260,16 @@ class HistoryTotals:
     def prune(self, now_minute: int, served: Collection[str]) -> None:
         """Forget each function that has had no activity for an hour, unless it is in ``served``."""
         for key, minutes in list(self._series.items()):
-            if key[0] not in served and max(minutes) <= now_minute - KEPT_MINUTES:
+            function, _ = key
+            if function not in served and max(minutes) <= now_minute - KEPT_MINUTES:
                 del self._series[key]
 
     def keys(self) -> list[SeriesKey]:
         return list(self._series)
 
     def history(self, key: SeriesKey, now_minute: int, missing_nodes: list[str]) -> FunctionHistory:
+        """Return the statistics of one series for the hour that ends with ``now_minute``."""
+        function, kind = key
         minutes = self._series.get(key, {})
         first = now_minute - KEPT_MINUTES + 1
         empty = _MinuteTotal()
@@ -277,8 +285,8 @@ class HistoryTotals:
                 carried = total.queue_last
                 hour.update(total.durations)
         return FunctionHistory(
-            function=key[0],
-            kind=key[1],
+            function=function,
+            kind=kind,
             start_ms=first * MINUTE_MS,
             finished=[total.durations.total() for total in totals],
             errors=[total.errors for total in totals],
@@ -292,6 +300,7 @@ class HistoryTotals:
 
 
 def _percentile_ms(durations: Mapping[int, int], quantile: float) -> float | None:
+    """Estimate a quantile from a histogram that maps bucket numbers to counts. Returns None if it is empty."""
     remaining = quantile * sum(durations.values())
     for bucket in sorted(durations):
         remaining -= durations[bucket]

@@ -3,6 +3,9 @@
 Every component reports to an ``IncidentLog``. Code on the event loop uses ``NodeRuntime.incidents``. The control thread
 and the relay thread each have their own ``IncidentLog``, and forward their incidents to the event loop. The node then
 logs each incident, and passes it to the user's program.
+
+``IncidentKind`` is the catalog of everything that can be reported, and takes up most of this file. The logic is in
+``IncidentLog``, at the end.
 """
 
 from __future__ import annotations
@@ -22,10 +25,13 @@ from zmesh.base.public import exported_from
 if TYPE_CHECKING:
     from zmesh.base.records import NodeRecord
 
+# This stands in for the source of an incident that has none.
 UNKNOWN: Final = "an unknown address"
 # For each kind of incident, the log remembers at most this many sources (node names or addresses). Without a limit, an
 # attacker could exhaust memory by connecting from many addresses.
 MAX_SOURCES: Final = 1024
+# ``Incident.count`` has this value for a quiet fault, which is listed as a problem but has not been reported.
+_NOT_REPORTED: Final = 0
 
 
 @exported_from("zmesh")
@@ -384,13 +390,19 @@ class Shortage(enum.IntFlag):
     CPU = 2
 
 
-# A cause is the kind of an incident, and a clause that explains it and gives the remedy.
+# This pair describes a shortage: the kind of incident to report, and a clause with the explanation and the remedy.
 LatenessCause = tuple[IncidentKind, str]
 
 
-def lateness_cause(own: int, peer: NodeRecord | None) -> LatenessCause | None:
-    """The ``Shortage`` of this node or of a peer that explains why the peer answers late, if there is one."""
-    nodes = [("this node", own)] if peer is None else [("this node", own), (peer.node_id, peer.shortage)]
+def lateness_cause(own_shortage: int, peer: NodeRecord | None) -> LatenessCause | None:
+    """Return the shortage of resources that would explain a peer's late answers, or None if there is none.
+
+    The shortage may be on either side. ``own_shortage`` has this node's ``Shortage`` flags, and the peer announces its
+    flags in its record.
+    """
+    nodes = [("this node", own_shortage)]
+    if peer is not None:
+        nodes.append((peer.node_id, peer.shortage))
     for name, shortage in nodes:
         if shortage & Shortage.FILES:
             remedy = file_limit_advice("close some, or raise the limit with `ulimit -n`")
@@ -402,15 +414,19 @@ def lateness_cause(own: int, peer: NodeRecord | None) -> LatenessCause | None:
 
 
 class IncidentLog:
-    """Counts all incidents, but reports only the first for each kind and source, so that repeats do not flood the log.
+    """Counts incidents, and reports each new one to ``notify``, so that repeats do not flood the log.
 
-    Call ``report`` for a single event. For an ongoing fault, call ``begin`` and later ``end``. Only ``problems`` and
-    ``counts`` are thread-safe.
+    An incident is identified by its kind and its *source*, usually the name or address of a node. There are two types:
 
-    Some faults, such as a blocked port, are only inferred from late answers. But a node that lacks CPU time or file
-    descriptors answers late too. Code that reports such a fault therefore also passes the ``symptom`` that it has
-    observed. If ``lateness_cause`` knows of a shortage, the incident reports that shortage instead of the suspected
-    fault.
+    - A single event, such as a refused connection. Call ``report``. Repeats are only counted.
+    - An ongoing fault, such as a full disk. Call ``begin``, and later ``end``. Until then, ``problems`` lists it.
+
+    Some faults are only suspected. For example, a peer that does not answer may be behind a firewall, but it may also
+    be short of CPU time or file descriptors. The caller then passes its guess as ``reason``, and its observation as
+    ``symptom``. While either node has such a ``Shortage``, the log shows the shortage instead of the guess. If an
+    ongoing fault outlasts the shortage, ``diagnose_again`` reports the guess after all.
+
+    Only ``problems`` and ``counts`` are thread-safe.
     """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
@@ -421,10 +437,11 @@ class IncidentLog:
         self._reported: dict[IncidentKind, dict[str, None]] = {}
         # Incidents with an unknown source wait here until ``flush_nameless`` reports them. The values are reasons.
         self._nameless: dict[IncidentKind, str] = {}
-        # These are the ongoing faults, by kind and then by source.
+        # These are the ongoing faults, by the kind that was passed to ``begin``, and then by source.
         self._lasting: dict[IncidentKind, dict[str, Incident]] = {}
-        # These are the reasons and symptoms of the ongoing faults that are shown as a shortage.
-        self._explained: dict[tuple[IncidentKind, str], tuple[str, str]] = {}
+        # For each ongoing fault that is shown as a shortage, this maps (kind, source) to its (reason, symptom).
+        self._blamed_on_shortage: dict[tuple[IncidentKind, str], tuple[str, str]] = {}
+        # The log's owner may set this function, which takes a source and looks for a shortage that concerns it.
         self.lateness_cause: Callable[[str], LatenessCause | None] = lambda source: None
 
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False, symptom: str = "") -> bool:
@@ -448,46 +465,63 @@ class IncidentLog:
         ``is_quiet=True`` lists the fault without reporting it. Use this for faults that do not affect this node.
         """
         lasting = self._lasting.setdefault(kind, {})
-        shown = kind
-        # A fault that began before a shortage keeps its kind, and is not blamed on that shortage.
-        if source not in lasting or lasting[source].kind != kind:
-            suspected = reason
-            shown, reason = self._diagnose(kind, source, reason, symptom)
-            if source in lasting and lasting[source].kind != shown:
+
+        # Decide whether to show the fault itself or a shortage. Once the fault itself is listed, it stays so, because a
+        # later shortage cannot have caused it.
+        shown_kind = kind
+        shown_reason = reason
+        is_listed_as_itself = source in lasting and lasting[source].kind == kind
+        if not is_listed_as_itself:
+            shown_kind, shown_reason = self._diagnose(kind, source, reason, symptom)
+            has_diagnosis_changed = source in lasting and lasting[source].kind != shown_kind
+            if has_diagnosis_changed:
                 self.end(kind, source=source)
-            if shown != kind and (source in lasting or len(lasting) < MAX_SOURCES):
-                self._explained[kind, source] = suspected, symptom
-        # A count of 0 marks a fault that is listed, but has not been reported because it was quiet.
-        if source in lasting and (is_quiet or lasting[source].count):
-            lasting[source] = replace(lasting[source], reason=reason)
-        elif source in lasting or len(lasting) < MAX_SOURCES:
-            count = 0
-            if not is_quiet:
-                self._counts[shown] += 1
-                count = self._counts[shown]
-            wall_ms, _ = message_sources.get()
-            lasting[source] = Incident(
-                kind=str(shown), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
-            )
-            if not is_quiet:
-                self._notify(lasting[source])
+
+        if source not in lasting and len(lasting) >= MAX_SOURCES:
+            return
+        if shown_kind != kind:
+            self._blamed_on_shortage[kind, source] = reason, symptom
+
+        if source in lasting:
+            was_reported = lasting[source].count != _NOT_REPORTED
+            if was_reported or is_quiet:
+                lasting[source] = replace(lasting[source], reason=shown_reason)
+                return
+
+        # The fault is new, or was quiet until now.
+        count = _NOT_REPORTED
+        if not is_quiet:
+            self._counts[shown_kind] += 1
+            count = self._counts[shown_kind]
+        # Use the same wall clock as messages do, because a simulation replaces that one.
+        wall_ms, _ = message_sources.get()
+        lasting[source] = Incident(
+            kind=str(shown_kind), reason=shown_reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
+        )
+        if not is_quiet:
+            self._notify(lasting[source])
 
     def end(self, kind: IncidentKind, *, source: str) -> None:
         """End an ongoing fault, if there is one. If the fault recurs, ``begin`` reports it again."""
         self._lasting.get(kind, {}).pop(source, None)
-        self._explained.pop((kind, source), None)
+        self._blamed_on_shortage.pop((kind, source), None)
 
     def diagnose_again(self) -> None:
         """Report the faults that have outlasted the shortage that seemed to explain them. Call this regularly."""
-        for (kind, source), (reason, symptom) in list(self._explained.items()):
+        for (kind, source), (reason, symptom) in list(self._blamed_on_shortage.items()):
             self.begin(kind, source=source, reason=reason, symptom=symptom)
 
     def _diagnose(self, kind: IncidentKind, source: str, reason: str, symptom: str) -> tuple[IncidentKind, str]:
+        """Return the kind and reason to show: those of a shortage that explains the symptom, or else the given ones."""
         cause = self.lateness_cause(source) if symptom else None
-        return (kind, reason) if cause is None else (cause[0], f"{symptom}, probably because {cause[1]}")
+        if cause is None:
+            return kind, reason
+        shortage_kind, explanation = cause
+        return shortage_kind, f"{symptom}, probably because {explanation}"
 
     def problems(self) -> list[Incident]:
         """Return the ongoing faults. This method is thread-safe."""
+        # The dicts are copied, because the thread that owns the log may change them meanwhile.
         return [incident for lasting in dict(self._lasting).values() for incident in dict(lasting).values()]
 
     def sources(self, kind: IncidentKind) -> list[str]:
@@ -497,11 +531,16 @@ class IncidentLog:
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget that ``kind`` was reported for the nodes on ``machine``. The next such incident will count as new."""
         reported = self._reported.get(kind, {})
-        for source in [source for source in reported if source.partition("/")[0] == machine]:
-            del reported[source]
+        for source in list(reported):
+            source_machine, _, _ = source.partition("/")
+            if source_machine == machine:
+                del reported[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
-        """Count an incident whose source is unknown, and store it for ``flush_nameless`` to report."""
+        """Count an incident whose source is unknown, and store it for ``flush_nameless`` to report.
+
+        The delay lets a more useful report of the same kind, one that names its source, replace this one.
+        """
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 

@@ -1,8 +1,12 @@
-"""Modules and values that are loaded or computed when they are first used, even while another thread forks.
+"""Lazy imports and cached properties that are safe in a program that forks.
 
-A child that is forked while another thread imports a module inherits the module's lock, and would wait for it for ever.
-So a fork waits until no other thread imports anything for zmesh. It sees that in the stacks of the threads, which
-covers ``load``, every ``import`` statement in a function, and the imports that the standard library makes for zmesh.
+zmesh imports most of its modules on first use, so that programs start quickly. An import can therefore happen at any
+time, on any thread. If another thread forks meanwhile, the child inherits the module's import lock, and would wait for
+it forever.
+
+The first half of this file has the helpers for lazy loading. The second half is a fork hook, which delays a fork until
+no other thread is importing for zmesh. The hook inspects the stacks of all threads, so it also sees plain ``import``
+statements, and the imports that the standard library makes for zmesh.
 """
 
 import _imp
@@ -49,7 +53,7 @@ def load(name: str) -> ModuleType:
     Collections would take a seventh of the import's time, and find little garbage.
     """
     with _loading:
-        return _without_collector(name)
+        return _import_without_gc(name)
 
 
 @functools.cache
@@ -83,13 +87,13 @@ class GenericReference:
         return getattr(import_module(self._module), self._name)[arguments]
 
 
-def _without_collector(name: str) -> ModuleType:
-    collects = gc.isenabled()
+def _import_without_gc(name: str) -> ModuleType:
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         return import_module(name)
     finally:
-        if collects:
+        if was_enabled:
             allocations, _, _ = gc.get_count()
             threshold, _, _ = gc.get_threshold()
             if allocations > threshold and not gc.get_freeze_count():
@@ -109,8 +113,8 @@ def _without_collector(name: str) -> ModuleType:
 # - If the module is imported while our hook waits, only its release will run, so our hook must take the lock for it.
 #
 # Both locks are private, so a fork skips one that a new Python lacks.
-_IS_LOGGING_LATER: Final = "logging" not in sys.modules
-_IS_EXECUTOR_LATER: Final = "concurrent.futures.thread" not in sys.modules
+_LOGGING_HOOK_RUNS_FIRST: Final = "logging" not in sys.modules
+_EXECUTOR_HOOK_RUNS_FIRST: Final = "concurrent.futures.thread" not in sys.modules
 _held_during_fork: Final = ExitStack()
 
 
@@ -119,8 +123,10 @@ def _wait_for_imports() -> None:
     deadline = time.monotonic() + FORK_WAIT_S
     while not _lock_imports(is_overdue=time.monotonic() > deadline):
         time.sleep(FORK_POLL_S)
+
+    # Take the lock of the thread pools, in case their module was imported during the wait.
     executors = sys.modules.get("concurrent.futures.thread")
-    if _IS_EXECUTOR_LATER and hasattr(executors, "ThreadPoolExecutor"):
+    if _EXECUTOR_HOOK_RUNS_FIRST and hasattr(executors, "ThreadPoolExecutor"):
         with suppress(KeyError):
             vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
 
@@ -130,12 +136,15 @@ def _lock_imports(*, is_overdue: bool) -> bool:
 
     Returns False, and holds no lock, if the fork must wait longer. With ``is_overdue``, it always returns True.
     """
-    if _IS_LOGGING_LATER:
-        # An import needs this lock to create a logger, and so does the rest of the import of ``logging`` itself. Each
-        # try releases it, because a module is briefly missing from ``sys.modules`` at the end of its import.
+    if _LOGGING_HOOK_RUNS_FIRST:
+        # Release the lock that the hook of ``logging`` has taken, since the other thread's import may need it to create
+        # a logger. Every attempt does this, because a module is briefly missing from ``sys.modules`` at the end of its
+        # import.
         _release(getattr(sys.modules.get("logging"), "_lock", None))
     with ExitStack() as locks:
-        if _loading.acquire(timeout=FORK_POLL_S):
+        # Take the lock of ``load``, then that of ``logging``, and then the interpreter's import lock.
+        has_loading_lock = _loading.acquire(timeout=FORK_POLL_S)
+        if has_loading_lock:
             locks.callback(_loading.release)
         elif not is_overdue:
             return False
@@ -145,9 +154,16 @@ def _lock_imports(*, is_overdue: bool) -> bool:
             locks.callback(_release, logging_lock)
         _imp.acquire_lock()
         locks.callback(_imp.release_lock)
-        if not is_overdue and (_is_other_thread_importing() or logging_lock is not _lock_of_logging()):
-            return False
-        if _IS_LOGGING_LATER and logging_lock is not None:
+
+        # No further import can begin now, but an earlier one may still be running.
+        if not is_overdue:
+            if _is_other_thread_importing():
+                return False
+            was_logging_imported_meanwhile = logging_lock is not _lock_of_logging()
+            if was_logging_imported_meanwhile:
+                return False
+
+        if _LOGGING_HOOK_RUNS_FIRST and logging_lock is not None:
             logging_lock.acquire()  # The hook of ``logging`` releases it.
         _held_during_fork.push(locks.pop_all())
         return True
@@ -173,7 +189,11 @@ def _is_other_thread_importing() -> bool:
 
 
 def _imports_for_zmesh(frame: FrameType | None) -> bool:
-    """Whether the thread with this innermost frame imports a module of zmesh, or another module for the library."""
+    """Whether the thread with this innermost frame is importing a module of zmesh, or a module that zmesh needs.
+
+    The search walks outwards from ``frame``. An import is attributed to its nearest caller that is either zmesh or the
+    user's code.
+    """
     is_importing = False
     while frame is not None:
         code = frame.f_code

@@ -45,7 +45,10 @@ ECHO = "echo"
 
 
 def if_ca_is_lost(home: PathLike[str]) -> str:
-    """The sentences that follow any advice to use the machine that created a mesh. ``home`` is this machine's."""
+    """Return advice for error messages on what to do if the mesh's certificate authority (CA) is lost.
+
+    ``home`` is this machine's zmesh home directory.
+    """
     return (
         "If the mesh's first machine was lost or reinstalled, run `zmesh authority restore CODE` on a remaining "
         "member. Without a recovery code, start over: stop each member, move the mesh's directory out of its zmesh "

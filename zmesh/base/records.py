@@ -41,7 +41,7 @@ MAX_FETCHED: Final = 64
 # One heartbeat reports the load of at most this many agents.
 MAX_LOADS: Final = 8
 MAX_LOAD: Final = 65_535
-# A ``RulingBook`` holds this many rulings.
+# A ``RulingBook`` holds this many *rulings*: signed decisions of the certificate authority, such as revocations.
 MAX_RULINGS: Final = 8192
 # A record has room for 10,000 agents with 800 bytes each (docs/spec/02).
 MAX_RECORD_BYTES: Final = 8 * 1024 * 1024
@@ -251,7 +251,9 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")
-        return bool(version) and not version.startswith(("0.1.", "0.2.", "0.3.")) and not self.supports_rulings
+        is_from_newer_node = bool(version) and not version.startswith(("0.1.", "0.2.", "0.3."))
+        # Every node since 0.4 sets ``supports_rulings``, so the field must have been dropped if it is false.
+        return is_from_newer_node and not self.supports_rulings
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
@@ -342,7 +344,10 @@ def relays_of(contact: Contact) -> list[RelayAddress]:
     """The members through which a node can be called."""
     relays = []
     for host in contact.hosts:
-        if ".." in host and (match := _VIA.fullmatch(host)):
+        if ".." not in host:
+            continue
+        match = _VIA.fullmatch(host)
+        if match:
             node_id = match["relay"].replace(":", "/")
             relays.append(RelayAddress(node_id, int(match["offset"]), int(match["serial"])))
     return relays[:MAX_RELAYS]
@@ -384,7 +389,7 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
     Of two statements about one node, the one with the higher ``order`` counts. The *incarnation* grows with each start
     of the node, the *life* with each removal that it refutes, and the *version* with each change of its record.
 
-    ``dict`` makes room for the cached properties, which follow from the fields and are not sent.
+    ``dict=True`` makes room for the cached properties, which follow from the fields and are not sent.
     """
 
     contact: Contact
@@ -447,7 +452,7 @@ class AccusationReason(enum.IntEnum):
 
 
 class Accusation(Struct, array_like=True, frozen=True, tag=3):
-    """An observer's statement that it does not hear a node."""
+    """A statement that a node seems to have failed, made by one of its *observers*: the nodes that monitor it."""
 
     accuser: Name
     node_id: Name
@@ -463,7 +468,10 @@ class Accusation(Struct, array_like=True, frozen=True, tag=3):
 
 
 class Removal(Struct, array_like=True, frozen=True, tag=4):
-    """The observers' proof that a life has ended. The node that collected the accusations need not be trusted."""
+    """Proof that a node has failed: the signed accusations of its observers.
+
+    Anyone can verify them, so the node that collected them need not be trusted.
+    """
 
     node_id: Name
     incarnation: Count

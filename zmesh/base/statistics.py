@@ -136,14 +136,14 @@ DURATION_BOUNDS_S: Final = (
 )
 
 # A histogram has one bucket per bound, and one for longer durations.
-CLASSES: Final = 1 + len(DURATION_BOUNDS_S)
+BUCKET_COUNT: Final = 1 + len(DURATION_BOUNDS_S)
 
 
 @exported_from("zmesh")
 class Durations(msgspec.Struct, frozen=True):
     """The durations of something since the node joined, as a histogram."""
 
-    counts: Annotated[tuple[int, ...], Meta(min_length=CLASSES, max_length=CLASSES)] = (0,) * CLASSES
+    counts: Annotated[tuple[int, ...], Meta(min_length=BUCKET_COUNT, max_length=BUCKET_COUNT)] = (0,) * BUCKET_COUNT
     """The number of durations in each bucket. The last bucket is for durations above all bounds."""
     total_s: float = 0.0
     """The sum of all durations."""
@@ -166,10 +166,10 @@ class Durations(msgspec.Struct, frozen=True):
         It is 0 if there are no durations.
         """
         wanted = share * self.count
-        passed = 0
+        cumulative = 0
         for bound_s, count in zip((*self.bounds_s, inf), self.counts, strict=True):
-            passed += count
-            if passed >= wanted and passed:
+            cumulative += count
+            if cumulative >= wanted and cumulative > 0:
                 return bound_s
         return 0.0
 
@@ -180,7 +180,7 @@ class DurationCounter:
     __slots__ = ("_counts", "_total_s")
 
     def __init__(self) -> None:
-        self._counts = [0] * CLASSES
+        self._counts = [0] * BUCKET_COUNT
         self._total_s = 0.0
 
     def add(self, duration_s: float, count: int = 1) -> None:

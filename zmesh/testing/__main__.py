@@ -38,7 +38,10 @@ REDRAW_INTERVAL_S = 0.2
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Returns 0 if nothing failed, 1 if something did, 2 for a wrong command, 130 if interrupted."""
+    """Run the command line, and return the exit status.
+
+    The status is 0 if all runs passed, 1 if one failed, 2 for a usage error, and 130 after an interrupt.
+    """
     arguments = _parser().parse_args(argv)
     hide_warnings()
     try:
@@ -59,8 +62,10 @@ def _check_output_paths(arguments: argparse.Namespace) -> None:
     """Check before the run that its results can be written. Raises ``UsageError``."""
     save = getattr(arguments, "save", None)
     report = getattr(arguments, "report", None)
-    if save is not None and (save.is_dir() or not save.parent.is_dir() or not os.access(save.parent, os.W_OK)):
-        raise UsageError(f"cannot write to --save {save}: give a file in an existing, writable directory")
+    if save is not None:
+        is_writable = not save.is_dir() and save.parent.is_dir() and os.access(save.parent, os.W_OK)
+        if not is_writable:
+            raise UsageError(f"cannot write to --save {save}: give a file in an existing, writable directory")
     if report is None:
         return
     try:
@@ -74,42 +79,44 @@ def _check_output_paths(arguments: argparse.Namespace) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m zmesh.testing", description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    what = f"{', '.join(SUBJECTS)}, or module:Class"
+    subject_help = f"{', '.join(SUBJECTS)}, or module:Class"
 
-    one = commands.add_parser("run", help="run one seed or scenario, and report any failure")
-    one.add_argument("subject", help=what)
-    one.add_argument("--seed", type=int, default=0)
-    one.add_argument(
+    run_parser = commands.add_parser("run", help="run one seed or scenario, and report any failure")
+    run_parser.add_argument("subject", help=subject_help)
+    run_parser.add_argument("--seed", type=int, default=0)
+    run_parser.add_argument(
         "--scenario", type=Path, help="run the scenario in this file instead of generating one from the seed"
     )
-    one.add_argument("--shrink", action="store_true", help="search for a smaller scenario that fails in the same way")
-    one.add_argument("--save", type=Path, help="write the scenario (after shrinking) to this file")
-    one.set_defaults(command=_run)
+    run_parser.add_argument(
+        "--shrink", action="store_true", help="search for a smaller scenario that fails in the same way"
+    )
+    run_parser.add_argument("--save", type=Path, help="write the scenario (after shrinking) to this file")
+    run_parser.set_defaults(command=_run)
 
-    many = commands.add_parser("soak", help="run many seeds on all cores and write a report")
-    many.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=what)
-    _add_range(many, 1000)
-    many.add_argument("--report", type=Path, help="the directory for the reports soak.json and soak.txt")
-    many.set_defaults(command=_soak)
+    soak_parser = commands.add_parser("soak", help="run many seeds on all cores and write a report")
+    soak_parser.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=subject_help)
+    _add_seed_options(soak_parser, 1000)
+    soak_parser.add_argument("--report", type=Path, help="the directory for the reports soak.json and soak.txt")
+    soak_parser.set_defaults(command=_soak)
 
-    again = commands.add_parser(
+    replay_parser = commands.add_parser(
         "replay", help="check determinism: rerun seeds in other processes, and compare their traces"
     )
-    again.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=what)
-    _add_range(again, 100)
-    again.add_argument(
+    replay_parser.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=subject_help)
+    _add_seed_options(replay_parser, 100)
+    replay_parser.add_argument(
         "--replays", type=_at_least(2), default=100, help="runs per seed, at least 2; each is compared with the first"
     )
-    again.set_defaults(command=_replay)
+    replay_parser.set_defaults(command=_replay)
 
-    bare = commands.add_parser("digests", help="print the fingerprint of each seed's full trace")
-    bare.add_argument("subject", help=what)
-    _add_range(bare, 1)
-    bare.set_defaults(command=_digests)
+    digests_parser = commands.add_parser("digests", help="print the fingerprint of each seed's full trace")
+    digests_parser.add_argument("subject", help=subject_help)
+    _add_seed_options(digests_parser, 1)
+    digests_parser.set_defaults(command=_digests)
     return parser
 
 
-def _add_range(parser: argparse.ArgumentParser, seeds: int) -> None:
+def _add_seed_options(parser: argparse.ArgumentParser, seeds: int) -> None:
     parser.add_argument("--seeds", type=_at_least(1), default=seeds, help="number of seeds (default %(default)s)")
     parser.add_argument("--first", type=int, default=0, help="first seed (default %(default)s)")
     cores = os.cpu_count() or 1
@@ -201,12 +208,12 @@ def _replay(arguments: argparse.Namespace) -> int:
     for subject in arguments.subjects:
         resolve(subject)
         with _ProgressBar(subject, arguments.replays) as bar:
-            found = replay(subject, _seeds(arguments), arguments.replays, arguments.jobs, bar.step)
-        for difference in found[:10]:
+            differences = replay(subject, _seeds(arguments), arguments.replays, arguments.jobs, bar.step)
+        for difference in differences[:10]:
             print(f"{subject}: seed {difference.seed} differs with PYTHONHASHSEED={difference.hash_seed}")
-        if not found:
+        if not differences:
             print(f"{subject}: {arguments.seeds} seeds repeated exactly in {arguments.replays} processes")
-        is_exact = is_exact and not found
+        is_exact = is_exact and not differences
     return 0 if is_exact else 1
 
 

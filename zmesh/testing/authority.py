@@ -58,7 +58,7 @@ def administration_of(host: Host, mesh: str) -> Administration:
 
 
 class SimulatedRulings:
-    """The ``RulingStore`` of a node."""
+    """The ``RulingStore`` of a simulated node, through which the membership protocol exchanges rulings."""
 
     def __init__(self, host: Host, mesh: str) -> None:
         self._host = host
@@ -67,6 +67,7 @@ class SimulatedRulings:
 
     @property
     def digest(self) -> int:
+        """The digest that heartbeats carry. It is 0, which means no digest, until any host has a policy."""
         has_policy = any(host.rulings is not None and host.rulings.policy for host in self._host.world.hosts.values())
         return self._rulings.digest if has_policy else 0
 
@@ -79,7 +80,8 @@ class SimulatedRulings:
         return self._rulings.data()
 
     def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
-        new_rulings = self._rulings.merge(rulings, _forged)
+        """Store rulings from another node, and return those that were new."""
+        new_rulings = self._rulings.merge(rulings, _raise_violation)
         self._announced = self.data()
         return new_rulings
 
@@ -94,9 +96,10 @@ class SimulatedRulings:
         return self._rulings.policy.order if self._rulings.policy is not None else None
 
     def revocation_of(self, certificate: bytes) -> str:
+        """Return "", because a simulation revokes no certificates."""
         return ""
 
 
-def _forged(violation: ProtocolViolation) -> None:
+def _raise_violation(violation: ProtocolViolation) -> None:
     # Nobody forges anything in a simulation, so a violation is a bug.
     raise violation

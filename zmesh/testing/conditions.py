@@ -1,4 +1,12 @@
-"""What a simulated world is made of: links and the rules that change them, disks, clocks and random numbers."""
+"""The building blocks of a simulated world, which ``world.py`` puts together.
+
+- A *link* carries messages from one host to another. Its ``Conditions`` give its ``Delay``, loss and bandwidth. A
+  ``Rule`` is a temporary network fault, which changes the conditions of some links.
+- A ``Disk`` holds a host's files, and may lose unsynced writes when the power fails.
+- A ``Clock`` converts the *true time* of the simulation into the time that one host sees.
+- ``stream`` derives independent random generators from the seed of the simulation.
+- A ``Trace`` hashes all events, so that two runs can be compared.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +45,10 @@ QUANTILES = 1024
 @exported_from("zmesh.testing")
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """A distribution of delays in seconds. ``table`` has the middles of 1024 equally likely intervals, ascending.
+    """A probability distribution of network delays, in seconds.
+
+    Create one with a class method, such as ``Delay.uniform(0.001, 0.005)``. The distribution is stored as a sorted
+    table of 1024 quantiles, and the simulator picks a random entry for each message.
 
     Values are rounded to nanoseconds, so that the last bit of the C library's logarithm does not decide a simulation.
     """
@@ -49,30 +60,33 @@ class Delay:
 
     @classmethod
     def fixed(cls, seconds: float) -> Delay:
-        """Always the same delay."""
+        """Return a constant delay."""
         return cls(f"fixed({seconds})", (round(seconds, 9),) * QUANTILES)
 
     @classmethod
     def uniform(cls, least_s: float, most_s: float) -> Delay:
-        """Any delay between two bounds, equally likely."""
+        """Return a uniform distribution from ``least_s`` to ``most_s``."""
         return cls(f"uniform({least_s}, {most_s})", _table(lambda p: least_s + (most_s - least_s) * p))
 
     @classmethod
     def exponential(cls, least_s: float, mean_s: float) -> Delay:
-        """``least_s`` plus an exponential part, ``mean_s`` on average: a queue that is usually short."""
-        rest_s = mean_s - least_s
-        values = tuple([round(least_s + rest_s * quantile, 9) for quantile in _UNIT_EXPONENTIAL])
+        """Return an exponential distribution with the minimum ``least_s`` and the mean ``mean_s``."""
+        scale_s = mean_s - least_s
+        values = tuple([round(least_s + scale_s * quantile, 9) for quantile in _UNIT_EXPONENTIAL])
         return cls(f"exponential({least_s}, {mean_s})", _checked(values))
 
     @classmethod
     def lognormal(cls, median_s: float, sigma: float) -> Delay:
-        """A long tail, as on a WAN. With a ``sigma`` of 0.5 the 99th percentile is 3.2 medians."""
+        """Return a log-normal distribution, which has a long tail like the delays of a WAN.
+
+        With a ``sigma`` of 0.5, the 99th percentile is 3.2 times the median.
+        """
         normal = NormalDist()
         return cls(f"lognormal({median_s}, {sigma})", _table(lambda p: median_s * math.exp(sigma * normal.inv_cdf(p))))
 
     @classmethod
     def measured(cls, samples_s: Sequence[float]) -> Delay:
-        """A distribution from measured delays."""
+        """Return the distribution of the measured delays in ``samples_s``."""
         require(samples_s, "a distribution needs at least one sample")
         ordered = sorted(samples_s)
         return cls(f"measured({len(ordered)})", _table(lambda p: ordered[int(p * len(ordered))]))
@@ -135,7 +149,9 @@ EVERYONE: Final[tuple[str, ...] | None] = None
 
 @exported_from("zmesh.testing")
 class Rule(Struct, frozen=True):
-    """A change of the links from ``sources`` to ``targets`` while it is in force: names of hosts, None for all.
+    """A network fault, which affects the messages from the hosts in ``sources`` to those in ``targets``.
+
+    Hosts are given by name, and ``EVERYONE`` selects all of them. Apply a rule with ``Simulation.rules``.
 
     Several rules may cover a link; their effects add up.
     """
@@ -163,7 +179,7 @@ class Rule(Struct, frozen=True):
 
     @property
     def is_trouble(self) -> bool:
-        """Whether it is serious enough that checkers must not expect the hosts it names to be healthy."""
+        """Whether the fault is so serious that checkers must not expect the affected hosts to be healthy."""
         return self.cut or self.clog or self.loss > TROUBLING_LOSS
 
     @property
@@ -176,7 +192,7 @@ class Rule(Struct, frozen=True):
         return (self.sources is None or source in self.sources) and (self.targets is None or target in self.targets)
 
     def changed(self, conditions: Conditions) -> Conditions:
-        """The conditions of a link under this rule."""
+        """Return the conditions that result from applying this rule to ``conditions``."""
         rates = [rate for rate in (conditions.bytes_per_s, self.bytes_per_s) if rate is not None]
         return replace(
             conditions,
@@ -193,7 +209,10 @@ class Rule(Struct, frozen=True):
 
 @exported_from("zmesh.testing")
 def between(some: tuple[str, ...], others: tuple[str, ...], *, both_ways: bool = True) -> tuple[Rule, ...]:
-    """The rules that lose all messages from ``some`` to ``others``, and with ``both_ways`` those back."""
+    """Return the rules for a network partition between two groups of hosts.
+
+    With ``both_ways=False``, only the messages from ``some`` to ``others`` are lost.
+    """
     require(not set(some) & set(others), "a host cannot be on both sides of a partition")
     one_way = Rule(some, others, cut=True)
     return (one_way, Rule(others, some, cut=True)) if both_ways else (one_way,)
@@ -214,7 +233,7 @@ SECTOR_BYTES: Final = 512
 
 @exported_from("zmesh.testing")
 class DiskConditions(Struct):
-    """How a disk behaves now. Errors are probabilities for each call."""
+    """The speed, capacity and error rates of a simulated disk."""
 
     sync_s: float = 0.0
     """How long a sync blocks the process."""
@@ -255,9 +274,9 @@ _Change = dict[str, _Inode | None]
 class Disk:
     """A simulated disk with files in one directory.
 
-    Reads see what was written. A power-off keeps what was synced. The rest is random. Each unsynced write is
-    there, gone, or there in part (torn). Of the unsynced changes of the directory, those up to some point have
-    happened. Killing the process loses nothing, since the kernel has the writes.
+    Synced data survives a power failure. Each unsynced write is kept, lost or torn (kept in part), at random. Unsynced
+    changes of the directory survive in order, up to a random point. Killing only the process loses nothing, because the
+    kernel already has its writes.
     """
 
     def __init__(self, chance: random.Random, spend: Callable[[float], None]) -> None:
@@ -281,7 +300,7 @@ class Disk:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, "no such file", name)
             inode = _Inode()
-            self._enter({name: inode})
+            self._change_directory({name: inode})
         return DiskFile(self, name, inode)
 
     def names(self) -> list[str]:
@@ -289,16 +308,16 @@ class Disk:
         return sorted(self._entries)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file, and replace one that has the name. It is atomic at a power-off."""
-        self._enter({new: self.open(old).inode, old: None})
+        """Rename a file atomically, replacing any file that is named ``new``."""
+        self._change_directory({new: self.open(old).inode, old: None})
 
     def remove(self, name: str) -> None:
         """Remove a file."""
-        self.open(name)
-        self._enter({name: None})
+        self.open(name)  # This raises an error if the file does not exist.
+        self._change_directory({name: None})
 
     def sync_directory(self) -> None:
-        """Sync which files were made, renamed and removed."""
+        """Make the creation, renaming and removal of files durable."""
         self._begin_sync()
         self._durable_entries = dict(self._entries)
         self._changes.clear()
@@ -306,7 +325,7 @@ class Disk:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def power_off(self) -> None:
-        """Lose what was not synced, or parts of it."""
+        """Simulate a power failure, which loses a random part of the unsynced changes."""
         for inode in self._inodes():
             self._keep_some_writes(inode)
             inode.data = bytearray(inode.durable)
@@ -321,7 +340,7 @@ class Disk:
         return {name: bytes(inode.data) for name, inode in self._entries.items()}
 
     def restore(self, files: Mapping[str, bytes]) -> None:
-        """Replace all files with these."""
+        """Replace all files with ``files``, which maps names to contents, as ``snapshot`` returns them."""
         self._entries = {name: _Inode(bytearray(data), bytearray(data)) for name, data in files.items()}
         self._durable_entries = dict(self._entries)
         self._changes.clear()
@@ -375,12 +394,12 @@ class Disk:
         self._spend(self.conditions.sync_s)
         self.fail_sometimes(self.conditions.sync_error, "the simulated disk could not be synced")
 
-    def _enter(self, change: _Change) -> None:
+    def _change_directory(self, change: _Change) -> None:
         _apply(self._entries, change)
         self._changes.append(change)
 
     def _inodes(self) -> list[_Inode]:
-        """Every file once, in an order that the same run repeats."""
+        """Return every file once, including removed ones that may come back, in a deterministic order."""
         changed = [inode for change in self._changes for inode in change.values() if inode is not None]
         found: list[_Inode] = []
         for inode in [*self._entries.values(), *self._durable_entries.values(), *changed]:
@@ -408,7 +427,7 @@ class Disk:
 
 @exported_from("zmesh.testing")
 class DiskFile:
-    """An open file. Offsets and lengths in bytes."""
+    """An open file on a simulated ``Disk``. Offsets and lengths are in bytes."""
 
     __slots__ = ("_disk", "inode", "name")
 
@@ -430,7 +449,10 @@ class DiskFile:
         return bytes(self.inode.data[offset:end])
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write. Only ``sync`` makes it durable. Raises ``OSError`` (EIO, ENOSPC) and then has written nothing."""
+        """Write ``data`` at ``offset``. Only ``sync`` makes it durable.
+
+        Raises ``OSError`` (EIO, ENOSPC), in which case nothing was written.
+        """
         disk = self._disk
         inode = self.inode
         disk.make_room(max(offset + len(data) - len(inode.data), 0))
@@ -496,11 +518,11 @@ class Clock:
 
     @property
     def rate(self) -> float:
-        """Seconds of this clock in a true second."""
+        """The speed of this clock relative to the true simulated time. An accurate clock has 1.0."""
         return self._rate
 
     def read(self, true_s: float) -> float:
-        """The monotonic clock at a true time, in seconds."""
+        """Return the seconds that the monotonic clock shows at the true simulated time ``true_s``."""
         local = self._origin + (true_s - self._since) * self._rate
         if local < self._last:
             return self._last
@@ -508,7 +530,7 @@ class Clock:
         return local
 
     def reached(self, local_s: float) -> None:
-        """Never show less than ``local_s`` again: a timer for it has gone off, and rounding must not deny that."""
+        """Record that a timer for ``local_s`` has fired, so that no rounding error makes ``read`` return less."""
         self._last = max(self._last, local_s)
 
     def true_time_of(self, local_s: float) -> float:
@@ -525,7 +547,7 @@ class Clock:
         return self.wall_ms(true_s) * 1_000_000 + int((exact_ms - round(exact_ms) + 0.5) * 999_999)
 
     def drift(self, true_s: float, rate: float) -> None:
-        """Run at ``rate`` from now on; 1.0 is right."""
+        """Change the clock's speed to ``rate``, from the true time ``true_s`` on. An accurate clock has 1.0."""
         require(rate > 0.0, "a clock's rate must be positive")
         self._origin = self.read(true_s)
         self._since = true_s
@@ -545,14 +567,14 @@ SEED_BYTES = 8
 
 @exported_from("zmesh.testing")
 def derive_seed(seed: int, *names: str | int) -> int:
-    """A 64-bit seed for the purpose that ``names`` name, the same in every process and on every machine."""
+    """Derive a 64-bit seed from ``seed`` and the labels in ``names``. Every process gets the same result."""
     text = "\0".join([str(seed), *(f"{type(name).__name__}:{name}" for name in names)])
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=SEED_BYTES).digest(), "big")
 
 
 @exported_from("zmesh.testing")
 def stream(seed: int, *names: str | int) -> random.Random:
-    """A random generator for the purpose that ``names`` name.
+    """Return a deterministic random generator for one purpose, as in ``stream(seed, "clock", "desk")``.
 
     Each purpose has a generator of its own, so a node that draws one number more does not change the network's delays.
     """

@@ -43,9 +43,12 @@ class FakeContext(Context):
         job_id: str = "test-job",
         caller: str = "test",
     ) -> None:
-        """``input`` returns the ``answers`` in turn, and raises one that is an exception, such as ``TimeoutError()``.
+        """Create a context with scripted answers and stubbed steps.
 
-        ``stubs`` has the functions that run in place of steps, by a step's id or else by the name of its function.
+        ``input`` returns the ``answers`` in turn. An answer that is an exception, such as ``TimeoutError()``, is raised
+        instead.
+
+        ``stubs`` maps a step's id, or else the name of its function, to the function that runs in its place.
         Raises ``UsageError``.
         """
         if isinstance(answers, str | Mapping) or not isinstance(answers, Iterable):
@@ -149,13 +152,17 @@ class _ScriptedJob(Invocation):
                 if failures > step.retry_policy.retries:
                     raise
             else:
+                # A real job also returns a deserialized copy of the result.
                 return step.read(step.write(result))
 
     async def _run_once(self, step: Step) -> Any:
         call = step.call
         function: Any = self._stubs.get(step.name, call.func)
         call = partial(function, *call.args, **call.keywords)
-        result = call() if is_coroutine_function(function) else await asyncio.to_thread(_without_stop_iteration, call)
+        if is_coroutine_function(function):
+            result = call()
+        else:
+            result = await asyncio.to_thread(_without_stop_iteration, call)
         return await result if inspect.isawaitable(result) else result
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
@@ -176,7 +183,10 @@ class _ScriptedJob(Invocation):
 
 
 def _without_stop_iteration(call: Callable[[], object]) -> object:
-    """An exhausted mock raises ``StopIteration``. A future cannot carry that, so the test would hang."""
+    """Call ``call``, and turn ``StopIteration`` into ``RuntimeError``.
+
+    An exhausted mock raises ``StopIteration``. A future cannot carry that, so the test would hang.
+    """
     try:
         return call()
     except StopIteration as error:

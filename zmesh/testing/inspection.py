@@ -25,27 +25,27 @@ class MailboxSnapshot(Struct, frozen=True, kw_only=True):
     """The mailbox of one agent of the node."""
 
     queued: int
-    """Messages that wait for the handler, or to be read."""
+    """The number of messages that wait for the handler, or to be read."""
 
     running: int
-    """Handlers that have begun and not returned."""
+    """The number of handler calls in progress."""
 
 
 @exported_from("zmesh.testing")
 class QueueSnapshot(Struct, frozen=True, kw_only=True):
-    """What the node's agents send to one peer, or to each other."""
+    """The node's outgoing queue for one peer, or its queue for messages between its own agents."""
 
     waiting_senders: int
-    """Sends that wait for credit."""
+    """The number of sends that are blocked by backpressure."""
 
     full_mailboxes: frozenset[int]
-    """Agents there whose mailbox is full: messages to them wait here."""
+    """The ids of the receiving agents whose mailboxes are full. Messages to them wait on this node."""
 
     open_requests: int
-    """Requests without an answer."""
+    """The number of requests that await a reply."""
 
     unacknowledged: int
-    """Messages, requests and answers that the other side has not acknowledged."""
+    """The number of messages, requests and replies that the other side has not acknowledged."""
 
     is_connected: bool
     """Whether there is a connection."""
@@ -81,31 +81,31 @@ class StateSnapshot(Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh.testing")
 class NodeSnapshot(Struct, frozen=True, kw_only=True):
-    """One moment of a node. Everything but ``incidents`` is empty while the network is not joined."""
+    """A node's internal state at one moment. Only ``incidents`` is filled in while the network is not joined."""
 
     incidents: tuple[Incident, ...]
-    """What was refused or went wrong: the last 1,000, the oldest first."""
+    """The node's last 1,000 incidents, oldest first."""
 
     certificates: Mapping[str, bytes] = {}
     """The certificates of all members that are up, this node's included, by name."""
 
     keys_refused: int = 0
-    """Connections that were refused since the start because their key is no member's."""
+    """The number of connections that were refused since the start because their key is no member's."""
 
     tls_ports: Mapping[str, int] = {}
-    """Where members that are up take in messages over TLS, by name. 0 if they do not."""
+    """The TLS port of each member that is up, by name. It is 0 for a member that does not accept TLS."""
 
     mailboxes: Mapping[int, MailboxSnapshot] = {}
-    """By agent."""
+    """The mailbox of each agent, by the agent's id."""
 
     links: Mapping[str, QueueSnapshot] = {}
-    """By the name of the peer."""
+    """The outgoing queue for each peer, by the peer's name."""
 
     local: QueueSnapshot | None = None
-    """What agents of this node send to each other."""
+    """The queue for messages between this node's own agents."""
 
     awaited_outcomes: int = 0
-    """Messages here whose senders wait in ``Receipt.handled``."""
+    """The number of messages on this node whose senders wait in ``Receipt.handled``."""
 
     open_streams: int = 0
     """Streams, and requests with ``on_progress`` or ``idle_timeout_s``, that this node's agents have open."""
@@ -123,7 +123,7 @@ class NodeSnapshot(Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh.testing")
 def inspect_node(network: AgentNetwork) -> NodeSnapshot:
-    """What the node of this network holds now. Call it on the thread of the network's event loop."""
+    """Return a snapshot of the node's internal state. Call it on the thread of the network's event loop."""
     incidents = tuple(network.past_incidents())
     node = network._node
     if node is None:

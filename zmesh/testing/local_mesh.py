@@ -86,6 +86,7 @@ class LocalMesh(BlockingClient):
         holding = asyncio.run_coroutine_threadsafe(hold(), loop)
         wait((entered, holding), return_when=FIRST_COMPLETED)
         if holding.done():
+            # The startup code has failed, so raise its exception.
             holding.result()
         try:
             yield

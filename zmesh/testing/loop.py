@@ -70,13 +70,16 @@ class VirtualLoop(_Loop):
     # -- for its owner -------------------------------------------------------------------------------------------------
 
     def run_ready(self) -> None:
-        """Run every callback that is due, and those that they make due, until all wait for something."""
-        before = running_loop()
-        hooks = sys.get_asyncgen_hooks()
-        caller = None if before is None else asyncio.current_task(before)
+        """Run every callback that is due, and those that they make due, until all wait for something.
+
+        The caller may itself be a task of another event loop. That loop is set aside, and restored afterwards.
+        """
+        outer_loop = running_loop()
+        outer_hooks = sys.get_asyncgen_hooks()
+        outer_task = None if outer_loop is None else asyncio.current_task(outer_loop)
         # Since Python 3.14, the current task belongs to the thread and not to the loop, so the caller's must be left.
-        if before is not None and caller is not None:
-            leave_task(before, caller)
+        if outer_loop is not None and outer_task is not None:
+            leave_task(outer_loop, outer_task)
         set_running_loop(self)
         sys.set_asyncgen_hooks(finalizer=self._finish_generator)
         self._is_running = True
@@ -86,10 +89,10 @@ class VirtualLoop(_Loop):
                     return
         finally:
             self._is_running = False
-            sys.set_asyncgen_hooks(*hooks)
-            set_running_loop(before)
-            if before is not None and caller is not None:
-                enter_task(before, caller)
+            sys.set_asyncgen_hooks(*outer_hooks)
+            set_running_loop(outer_loop)
+            if outer_loop is not None and outer_task is not None:
+                enter_task(outer_loop, outer_task)
         self._failed(
             f"{SPIN_LIMIT} callbacks ran at {self.time()} s without time advancing: something is in a busy loop", None
         )
@@ -110,10 +113,11 @@ class VirtualLoop(_Loop):
         return list(self._tasks)
 
     def _run_next(self) -> bool:
+        """Run one callback that is due. Returns False if there is none."""
         if self._is_closed:
             return False
         if not self._ready:
-            self._take_due()
+            self._queue_due_timers()
         if not self._ready:
             return False
         handle = self._ready.popleft()
@@ -132,7 +136,7 @@ class VirtualLoop(_Loop):
         if not self._is_closed:
             self.create_task(generator.aclose())
 
-    def _take_due(self) -> None:
+    def _queue_due_timers(self) -> None:
         now = self._clock()
         while self._timers:
             when, _, timer = self._timers[0]
@@ -194,14 +198,14 @@ class VirtualLoop(_Loop):
             task: asyncio.Task[T] = self._task_factory(self, coro, **options)
             if name is not None:
                 task.set_name(name)
-            return self._hold(task)
-        new = self._hold(_Task(coro, loop=self, name=name, **options))
+            return self._keep_alive(task)
+        new = self._keep_alive(_Task(coro, loop=self, name=name, **options))
         # A ``finally`` block that runs during ``bury`` may start another task.
         if self._is_closed:
             close_for_good(coro)
         return new
 
-    def _hold(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def _keep_alive(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Keep a reference. Otherwise a waiting task could vanish when the interpreter collects garbage."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -350,10 +354,10 @@ def close_for_good(coroutine: Any) -> None:
 
 def bury(loop: asyncio.AbstractEventLoop, tasks: Iterable[asyncio.Task[Any]]) -> None:
     """Close the coroutines of these tasks, whose loop is closed."""
-    before = running_loop()
+    outer_loop = running_loop()
     set_running_loop(loop)
     try:
         for task in tasks:
             close_for_good(task.get_coro())
     finally:
-        set_running_loop(before)
+        set_running_loop(outer_loop)

@@ -79,7 +79,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def _seeds(test: str, marker: pytest.Mark) -> int:
     """Return the number of seeds in ``@pytest.mark.simulated(seeds=20)`` or ``simulated(20)``."""
     given = [*marker.args, *marker.kwargs.values()]
-    if len(given) > 1 or marker.kwargs.keys() - {"seeds"} or not all(isinstance(each, int) for each in given):
+    unknown_keywords = marker.kwargs.keys() - {"seeds"}
+    are_integers = all(isinstance(value, int) for value in given)
+    if len(given) > 1 or unknown_keywords or not are_integers:
         pytest.fail(f"{test}: write @pytest.mark.simulated(seeds=20), with the number of seeds", pytrace=False)
     return given[0] if given else DEFAULT_SEEDS
 
@@ -104,20 +106,20 @@ def local_mesh(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mon
 @pytest.fixture
 def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     """The simulated world of this test's seed."""
-    found = Simulation(request.param)
-    yield found
-    found.close()
+    current = Simulation(request.param)
+    yield current
+    current.close()
 
 
 @pytest.fixture
 def cut(simulation: Simulation) -> Callable[..., None]:
-    """``cut("a", "b")`` cuts these two off from all others, until ``heal()``."""
+    """``cut("a", "b")`` partitions the hosts "a" and "b" from all others, until ``heal()``."""
     return simulation.cut
 
 
 @pytest.fixture
 def lose(simulation: Simulation) -> Callable[..., None]:
-    """``lose(0.2, "a")`` loses a fifth of what ``a`` sends, or all send if none is named, until ``heal()``."""
+    """``lose(0.2, "a")`` drops 20% of the packets from host "a" until ``heal()``. Without names, it affects all."""
     return simulation.lose
 
 
@@ -129,25 +131,25 @@ def pause(simulation: Simulation) -> Callable[..., None]:
 
 @pytest.fixture
 def resume(simulation: Simulation) -> Callable[..., None]:
-    """``resume("a")`` lets it continue."""
+    """``resume("a")`` lets the paused process on host "a" continue."""
     return simulation.resume
 
 
 @pytest.fixture
 def kill(simulation: Simulation) -> Callable[..., None]:
-    """``kill("a")`` ends its program at once, with no ``finally``. ``restart`` and ``heal`` start it again."""
+    """``kill("a")`` crashes the program on host "a", until ``restart`` or ``heal``. No ``finally`` block runs."""
     return simulation.kill
 
 
 @pytest.fixture
 def power_off(simulation: Simulation) -> Callable[..., None]:
-    """``power_off("a")`` ends its program and its machine: what its disk had not synced may be lost."""
+    """``power_off("a")`` switches off the machine of host "a". Unsynced writes may be lost."""
     return simulation.power_off
 
 
 @pytest.fixture
 def restart(simulation: Simulation) -> Callable[..., None]:
-    """``restart("a")`` restarts its program, on the same disk."""
+    """``restart("a")`` restarts the program on host "a", with the same disk."""
     return simulation.restart
 
 
@@ -161,14 +163,15 @@ def heal(simulation: Simulation) -> Callable[[], None]:
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
     """Let coroutine functions that take ``simulation`` run on the virtual clock."""
     collected = yield
-    for item in collected if isinstance(collected, list) else [collected]:
+    items = collected if isinstance(collected, list) else [collected]
+    for item in items:
         is_simulated = isinstance(item, pytest.Function) and "simulation" in item.fixturenames
         if is_simulated and inspect.iscoroutinefunction(item.obj):
-            item.obj = _directed(item, item.obj)
+            item.obj = _in_simulated_time(item, item.obj)
     return collected
 
 
-def _directed(item: Any, test: Callable[..., Any]) -> Callable[..., None]:
+def _in_simulated_time(item: Any, test: Callable[..., Any]) -> Callable[..., None]:
     """Wrap an async test in a plain function that runs it in simulated time. A method stays a bound method."""
 
     @functools.wraps(test)
@@ -185,26 +188,31 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     # Early versions of pytest-asyncio have already wrapped the function.
     function = inspect.unwrap(fixturedef.func)
     is_generator = inspect.isasyncgenfunction(function)
-    if FIXTURES.isdisjoint(fixturedef.argnames) or not (is_generator or inspect.iscoroutinefunction(function)):
+    if FIXTURES.isdisjoint(fixturedef.argnames):
         return (yield)
+    is_async = is_generator or inspect.iscoroutinefunction(function)
+    if not is_async:
+        return (yield)
+
+    # A fixture that is a method must be bound to the same instance as the test.
     if inspect.ismethod(function) and request.instance is not None:
         function = function.__func__.__get__(request.instance)
     world = request.getfixturevalue("simulation").world
     parameters = inspect.signature(function).parameters
 
     def set_up(**arguments: Any) -> Any:
-        made = function(**{name: value for name, value in arguments.items() if name in parameters})
+        coroutine_or_generator = function(**{name: value for name, value in arguments.items() if name in parameters})
         if not is_generator:
-            return direct(world, made)
-        request.addfinalizer(lambda: direct(world, _finish(made)))
-        return direct(world, anext(made))
+            return direct(world, coroutine_or_generator)
+        request.addfinalizer(lambda: direct(world, _run_teardown(coroutine_or_generator)))
+        return direct(world, anext(coroutine_or_generator))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fixturedef, "func", set_up)
         return (yield)
 
 
-async def _finish(generator: AsyncGenerator[Any, None]) -> None:
+async def _run_teardown(generator: AsyncGenerator[Any, None]) -> None:
     async for _ in generator:
         pytest.fail("a fixture must yield exactly once")
 
@@ -213,8 +221,8 @@ async def _finish(generator: AsyncGenerator[Any, None]) -> None:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the seed, its faults, and the command that runs it again to the report of a failure."""
     report = yield
-    found = getattr(item, "funcargs", {}).get("simulation")
-    if report.when == "call" and report.failed and isinstance(found, Simulation):
-        again = f"again: pytest '{item.nodeid}' --zmesh-first-seed {found.seed} --zmesh-seeds 1"
-        report.sections.append(("simulation", f"{found.describe()}\n{revision_of(item.path)}\n{again}"))
+    current = getattr(item, "funcargs", {}).get("simulation")
+    if report.when == "call" and report.failed and isinstance(current, Simulation):
+        again = f"again: pytest '{item.nodeid}' --zmesh-first-seed {current.seed} --zmesh-seeds 1"
+        report.sections.append(("simulation", f"{current.describe()}\n{revision_of(item.path)}\n{again}"))
     return report

@@ -27,5 +27,6 @@ async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
 
     current = current_scope()
     if call.kind == "job" and current is not None:
+        # To restart, the worker puts the job back into the queue, with a grace period of 0 seconds.
         current.scope.attempt.restart = partial(current.execution.hand_over, 0, waits_for_threads=False)
     yield

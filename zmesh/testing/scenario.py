@@ -35,7 +35,7 @@ PLAIN_DELAY_S: Final = (0.0002, 0.002)
 
 @exported_from("zmesh.testing")
 class Fault(Struct, frozen=True):
-    """One thing that goes wrong. ``for_s`` is 0 for faults that happen at once; ``amount`` depends on the kind."""
+    """One fault in a scenario, such as a crash or a partition. ``for_s`` is 0 for an instantaneous fault."""
 
     kind: str
     """The kind of fault. docs/reference/testing.md lists the kinds."""
@@ -88,9 +88,10 @@ class Scenario(Struct, frozen=True):
 
 @exported_from("zmesh.testing")
 class Draw(Struct, frozen=True):
-    """Allows a kind of fault, with ranges for its duration and its amount.
+    """A template from which random faults of one kind are drawn.
 
-    ``befalls`` is the number of hosts that a fault hits: 1, 2 for a pair, 0 for a random number, -1 for all.
+    For example, ``Draw("pause", for_s=(1.0, 5.0))`` pauses one random host for 1 to 5 seconds at a time. ``befalls`` is
+    the number of affected hosts. It has two special values: 0 picks a random number of hosts, and -1 stands for all.
     """
 
     kind: str
@@ -104,18 +105,18 @@ class Draw(Struct, frozen=True):
 
 
 LASTING_FAULTS: Final = (
-    Draw("long_pause", 1, (45.0, 150.0)),
-    Draw("empty_disk", 1, (0.1, 5.0)),
-    Draw("old_disk", 1, (0.1, 5.0), (4.0, 12.0)),
-    Draw("clock_back", 1, (0.1, 5.0), (10.0, 86_400.0)),
-    Draw("disk_full", 1, (1.0, 20.0), (0.0, 2000.0)),
+    Draw("long_pause", for_s=(45.0, 150.0)),
+    Draw("empty_disk", for_s=(0.1, 5.0)),
+    Draw("old_disk", for_s=(0.1, 5.0), amount=(4.0, 12.0)),
+    Draw("clock_back", for_s=(0.1, 5.0), amount=(10.0, 86_400.0)),
+    Draw("disk_full", for_s=(1.0, 20.0), amount=(0.0, 2000.0)),
 )
 """Faults that outlast a node's timeouts, or that roll back its data. Add them to a subject's ``draws``."""
 
 
 @exported_from("zmesh.testing")
 class Settings(Struct, frozen=True):
-    """What a subject must endure: how many nodes, for how long, and which faults."""
+    """The limits within which a subject's scenarios are drawn: the number of nodes, the duration and the faults."""
 
     subject: str
     """The name of the system under test."""
@@ -143,7 +144,11 @@ class Settings(Struct, frozen=True):
 
 @exported_from("zmesh.testing")
 class Subject:
-    """What is tested. Subclass it, and give it ``settings``. ``kinds`` may add kinds of faults of its own."""
+    """The system under test.
+
+    A subclass sets ``settings``, and implements ``build`` and ``complaints``. Each trial creates a new instance, builds
+    it, and injects faults. It then heals the faults, and waits until there are no complaints.
+    """
 
     settings: ClassVar[Settings]
     """The faults and network conditions that the system must tolerate."""
@@ -161,11 +166,17 @@ class Subject:
         raise NotImplementedError
 
     def complaints(self) -> list[str]:
-        """What is still wrong. It must become empty within ``settle_s`` once all faults are healed."""
+        """Return a message for each way in which the system has not converged yet.
+
+        The list must become empty within ``settle_s`` once all faults are healed.
+        """
         raise NotImplementedError
 
     def endures(self, fault: Fault) -> bool:
-        """Asked when a fault is due. Return False to skip one that nothing could survive, as the last copy's loss."""
+        """Decide whether to inject a fault that is due.
+
+        Return False to skip a fault that no system could survive, such as the loss of the data's last copy.
+        """
         return True
 
 
@@ -209,6 +220,7 @@ class Outcome:
         """The failure without times, numbers and names, so that two runs with the same bug compare equal."""
         if not self.failure:
             return ""
+        # A failure reads "KIND, TIME s: WHAT". All liveness failures count as the same bug.
         heading, _, what = self.failure.partition(": ")
         kind, _, _ = heading.partition(",")
         if kind.startswith(LivenessFailure.kind):
@@ -243,6 +255,7 @@ def _run_and_check(scenario: Scenario, subject_class: type[Subject], full_trace:
 
 
 def _run(world: World, subject: Subject, scenario: Scenario) -> float:
+    """Run both phases, and return the seconds that the subject took to converge."""
     injector = FaultInjector(world, subject.kinds, subject.endures)
     subject.build()
     _set_clocks(world, scenario)
@@ -264,6 +277,7 @@ def _set_clocks(world: World, scenario: Scenario) -> None:
 
 # -- drawing a scenario ------------------------------------------------------------------------------------------------
 
+# A scenario includes each allowed kind of fault with this probability.
 KIND_PROBABILITY: Final = 0.5
 # No fault begins in the first seconds, so that the nodes can find each other.
 QUIET_S: Final = 3.0
@@ -271,13 +285,13 @@ QUIET_S: Final = 3.0
 
 @exported_from("zmesh.testing")
 def names_of(nodes: int) -> list[str]:
-    """The names of a scenario's hosts."""
+    """Return the host names of a scenario with this many nodes: "n0", "n1" and so on."""
     return [f"n{number}" for number in range(nodes)]
 
 
 @exported_from("zmesh.testing")
 def draw_scenario(settings: Settings, seed: int) -> Scenario:
-    """The scenario of a seed: the same one in every process."""
+    """Generate a random scenario within ``settings``. The same seed always gives the same scenario."""
     rng = stream(seed, "scenario", settings.subject)
     min_s = rng.choice((0.0002, 0.001, 0.02))
 
@@ -377,12 +391,13 @@ class FaultInjector:
         self._open: dict[int, End] = {}
         self._long_pauses: dict[int, Fault] = {}
         self._count = 0
+        # This counts the calls of ``heal``. A fault that was scheduled before the latest call never begins.
         self._healings = 0
 
     def schedule(self, faults: tuple[Fault, ...]) -> None:
         """Schedule faults. ``heal`` cancels those that have not begun."""
         for fault in faults:
-            begin = self._with_copy(fault) if self._kinds.get(fault.kind) is _old_disk else None
+            begin = self._prepare_old_disk(fault) if self._kinds.get(fault.kind) is _old_disk else None
             self._world.at(fault.at, self._begin, fault, self._healings, begin)
 
     def wait_for_long_pauses(self) -> None:
@@ -402,7 +417,7 @@ class FaultInjector:
             host.resume()
             host.start_again()
 
-    def _with_copy(self, fault: Fault) -> Begin:
+    def _prepare_old_disk(self, fault: Fault) -> Begin:
         """Prepare an ``old_disk`` fault: copy the disk ``amount`` seconds before it, or now if that time has passed."""
         world = self._world
         files = dict[str, bytes]()
@@ -553,29 +568,29 @@ def _flip_bit(world: World, fault: Fault) -> None:
     world.host(fault.hosts[0]).disk.flip_bit()
 
 
-def _in_force(world: World, *rules: Rule) -> End:
+def _apply_rules(world: World, *rules: Rule) -> End:
     world.network.apply(*rules)
     return lambda: world.network.lift(*rules)
 
 
 def _cut_out(world: World, fault: Fault) -> End:
-    return _in_force(world, *between(*_sides(world, fault.hosts), both_ways=False))
+    return _apply_rules(world, *between(*_sides(world, fault.hosts), both_ways=False))
 
 
 def _cut_in(world: World, fault: Fault) -> End:
     inside, outside = _sides(world, fault.hosts)
-    return _in_force(world, *between(outside, inside, both_ways=False))
+    return _apply_rules(world, *between(outside, inside, both_ways=False))
 
 
 def _partition(world: World, fault: Fault) -> End:
-    return _in_force(world, *between(*_sides(world, fault.hosts)))
+    return _apply_rules(world, *between(*_sides(world, fault.hosts)))
 
 
 def _bridge(world: World, fault: Fault) -> End:
     """Partition ``hosts[1:]`` from the hosts that the fault does not name. ``hosts[0]`` still reaches both sides."""
     half, _ = _sides(world, fault.hosts[1:])
     _, others = _sides(world, fault.hosts)
-    return _in_force(world, *between(half, others))
+    return _apply_rules(world, *between(half, others))
 
 
 def _flap(world: World, fault: Fault) -> End:
@@ -607,28 +622,28 @@ def _flap(world: World, fault: Fault) -> End:
 
 
 def _clog(world: World, fault: Fault) -> End:
-    return _in_force(world, Rule(fault.hosts, EVERYONE, clog=True))
+    return _apply_rules(world, Rule(fault.hosts, EVERYONE, clog=True))
 
 
 def _loss(world: World, fault: Fault) -> End:
-    return _in_force(world, Rule(fault.hosts or EVERYONE, EVERYONE, loss=fault.amount))
+    return _apply_rules(world, Rule(fault.hosts or EVERYONE, EVERYONE, loss=fault.amount))
 
 
 def _duplicate(world: World, fault: Fault) -> End:
-    return _in_force(world, Rule(fault.hosts or EVERYONE, EVERYONE, duplicate=fault.amount))
+    return _apply_rules(world, Rule(fault.hosts or EVERYONE, EVERYONE, duplicate=fault.amount))
 
 
 def _reorder(world: World, fault: Fault) -> End:
     """A third of the messages may be late by ``amount`` seconds."""
-    return _in_force(world, Rule(fault.hosts or EVERYONE, EVERYONE, reorder=1 / 3, reorder_s=fault.amount))
+    return _apply_rules(world, Rule(fault.hosts or EVERYONE, EVERYONE, reorder=1 / 3, reorder_s=fault.amount))
 
 
 def _throttle(world: World, fault: Fault) -> End:
-    return _in_force(world, Rule(fault.hosts or EVERYONE, EVERYONE, bytes_per_s=fault.amount))
+    return _apply_rules(world, Rule(fault.hosts or EVERYONE, EVERYONE, bytes_per_s=fault.amount))
 
 
 def _delay(world: World, fault: Fault) -> End:
-    return _in_force(world, Rule(fault.hosts or EVERYONE, EVERYONE, delay=Delay.exponential(0.0, fault.amount)))
+    return _apply_rules(world, Rule(fault.hosts or EVERYONE, EVERYONE, delay=Delay.exponential(0.0, fault.amount)))
 
 
 def _disconnect(world: World, fault: Fault) -> None:

@@ -25,9 +25,6 @@ from zmesh.testing.loop import VirtualLoop, bury
 from zmesh.testing.scenario import Draw, Fault, FaultInjector, draw_faults, rest_of
 from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation, SimulationFailure, World
 
-# Each run of a program has its own event loop, which uses the clock of its host. So the program can be paused, slowed
-# down and killed like any other process. A killed program runs no further, not even its ``finally`` blocks.
-
 # This makes pytest show the frames of users' tests and programs, and hide those of this module.
 __tracebackhide__ = True
 
@@ -37,7 +34,11 @@ Main = Callable[["Place"], Coroutine[Any, Any, None]]
 
 @exported_from("zmesh.testing")
 class Place:
-    """What a program written with asyncio has of its host. Iterate over it for ``(sender, message)``."""
+    """A simulated program's interface to its host.
+
+    Each program receives a ``Place`` as its argument. Use ``network`` to run a zmesh node. To test a protocol of your
+    own, use ``send`` and ``receive``, or ``async for sender, message in place``.
+    """
 
     def __init__(self, host: Host, inbox: asyncio.Queue[tuple[str, Any]], run: int, planes: SimulatedPlanes) -> None:
         """Internal. Only zmesh creates these objects."""
@@ -64,12 +65,12 @@ class Place:
         return self._network
 
     def send(self, address: str, message: Any, size: int = 0) -> None:
-        """Send a message to whoever is at ``address``. It may be lost."""
+        """Send a datagram to the host at ``address``. It may be lost. ``size`` is in bytes, for bandwidth limits."""
         if self._is_alive:
             self._host.send(address, message, size)
 
     async def receive(self) -> tuple[str, Any]:
-        """The next message, and who sent it."""
+        """Wait for the next message, and return ``(sender, message)``."""
         return await self._inbox.get()
 
     def __aiter__(self) -> Self:
@@ -77,16 +78,16 @@ class Place:
         return self
 
     async def __anext__(self) -> tuple[str, Any]:
-        """The next message, and who sent it."""
+        """Wait for the next message, and return ``(sender, message)``."""
         return await self._inbox.get()
 
     def observe(self, observation: Any) -> None:
-        """Report something to the checkers and the trace."""
+        """Pass ``observation`` to every ``Checker``, and add it to the run's trace."""
         if self._is_alive:
             self._host.observe(observation)
 
     def random(self, purpose: str = "program") -> random.Random:
-        """A random generator for one purpose, decided by the seed."""
+        """Return a deterministic random generator for this host and ``purpose``."""
         return self._host.random(purpose)
 
     @property
@@ -96,9 +97,11 @@ class Place:
 
 @exported_from("zmesh.testing")
 class CoroutineProcess(Process):
-    """Runs ``main(place)`` on a loop of its own, by the clock of its host. An unhandled exception fails the simulation.
+    """A simulated process that runs the coroutine ``main(place)``.
 
-    It is paused, slowed and killed as any process. A killed program runs no further, not even its ``finally`` blocks.
+    It has its own event loop, which uses the clock of its host. So it can be paused, slowed down and killed like any
+    other process. A killed program runs no further, not even its ``finally`` blocks. An unhandled exception fails the
+    simulation.
     """
 
     def __init__(self, host: Host, main: Main) -> None:
@@ -109,8 +112,9 @@ class CoroutineProcess(Process):
         self._main = main
         self._failures: list[tuple[str, BaseException | None]] = []
         self._inbox: asyncio.Queue[tuple[str, Any]] = asyncio.Queue()
-        self._remains: list[asyncio.Task[Any]] = []
+        self._suspended_tasks: list[asyncio.Task[Any]] = []
         self._environment = SimulatedPlanes(host, self.loop)
+        # The timestamps and ids of messages must come from the simulated clock and the seed.
         bits = host.random("message ids").getrandbits
         self.loop.context.run(message_sources.set, (lambda: host.wall_ms, lambda: f"{bits(128):032x}"))
 
@@ -125,7 +129,7 @@ class CoroutineProcess(Process):
         self._run()
 
     def receive(self, now: float, sender: str, message: Any) -> None:
-        """Give messages of an ``AgentNetwork`` to it, and put all others into the inbox."""
+        """Pass zmesh's own messages to the node, and queue all others for ``Place.receive``."""
         if not self._environment.receive(now, sender, message):
             self._inbox.put_nowait((sender, message))
         self._run()
@@ -142,24 +146,28 @@ class CoroutineProcess(Process):
 
     def next_deadline(self) -> float | None:
         """Internal. Return the next deadline of the event loop or of the node, whichever is earlier."""
-        first = self.loop.next_deadline()
-        second = self._environment.next_deadline()
-        if first is None:
-            return second
-        if second is None:
-            return first
-        return min(first, second)
+        loop_deadline = self.loop.next_deadline()
+        node_deadline = self._environment.next_deadline()
+        if loop_deadline is None:
+            return node_deadline
+        if node_deadline is None:
+            return loop_deadline
+        return min(loop_deadline, node_deadline)
 
     def ended(self) -> None:
-        """Stop. Keep suspended coroutines, since collecting them would run their ``finally`` blocks in this world."""
-        self._remains = self.loop.tasks()
+        """Close the event loop, because the process has ended.
+
+        Suspended coroutines are kept until the world is closed, since garbage collection would run their ``finally``
+        blocks during the simulation.
+        """
+        self._suspended_tasks = self.loop.tasks()
         self.loop.close()
         self.host.world.graveyard.append(self)
 
     def bury(self) -> None:
         """Internal. Close the coroutines that are still suspended."""
-        bury(self.loop, self._remains)
-        self._remains.clear()
+        bury(self.loop, self._suspended_tasks)
+        self._suspended_tasks.clear()
 
     def _main_ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
@@ -171,6 +179,7 @@ class CoroutineProcess(Process):
         self._failures.append((message, error))
 
     def _run(self) -> None:
+        """Run the event loop until all tasks wait, and raise the first failure that was recorded."""
         self.loop.run_ready()
         if not self._failures:
             return
@@ -189,7 +198,10 @@ def program(main: Main) -> Callable[[Host], CoroutineProcess]:
 
 @exported_from("zmesh.testing")
 def direct(world: World, scenario: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that directs the scenario. While it sleeps, simulated time passes."""
+    """Run a test's coroutine in simulated time, and return its result, much as ``asyncio.run`` does.
+
+    The world advances whenever the coroutine waits. Raises ``SafetyViolation`` if nothing is left that could wake it.
+    """
     failures: list[BaseException] = []
 
     def failed(message: str, error: BaseException | None) -> None:
@@ -233,7 +245,7 @@ POLL_S = 0.05
 
 @exported_from("zmesh.testing")
 class Simulation:
-    """One simulated world for tests: start programs, let things go wrong, wait for what must hold.
+    """Starts programs on simulated hosts, injects faults, and waits for conditions.
 
     Use it from a coroutine that ``direct`` runs, or from an async test with the pytest plugin.
     """
@@ -264,7 +276,7 @@ class Simulation:
         """The host of that name, to pause, kill or slow down. Raises ``UsageError`` if there is none."""
         return self.world.host(name)
 
-    def _hosts(self, names: Sequence[str]) -> list[Host]:
+    def _require_hosts(self, names: Sequence[str]) -> list[Host]:
         """The hosts of these names. Raises ``UsageError`` for an unknown one, before anything is done to any."""
         return [self.host(name) for name in names]
 
@@ -282,7 +294,7 @@ class Simulation:
     @contextmanager
     def partition(self, *names: str) -> Iterator[None]:
         """Cut these hosts off from all others while the block runs."""
-        self._hosts(names)
+        self._require_hosts(names)
         with self.rules(*between(names, rest_of(self.world, names))):
             yield
 
@@ -296,7 +308,10 @@ class Simulation:
             self.resume(*names)
 
     def chaos(self, draws: Sequence[Draw], for_s: float, *, faults_per_minute: float = 30.0) -> tuple[Fault, ...]:
-        """Draw faults for the next ``for_s`` seconds, and schedule them. The seed decides which kinds there are."""
+        """Schedule random faults from the templates in ``draws`` for the next ``for_s`` seconds, and return them.
+
+        The seed selects a subset of the templates, which may be empty.
+        """
         rng = self.world.random("chaos", len(self.faults))
         drawn = draw_faults(draws, list(self.world.hosts), self.world.now, for_s, faults_per_minute, rng)
         self.injector.schedule(drawn)
@@ -305,37 +320,37 @@ class Simulation:
 
     def cut(self, *names: str) -> None:
         """Cut these hosts off from all others, until ``heal``."""
-        self._hosts(names)
+        self._require_hosts(names)
         self.world.network.apply(*between(names, rest_of(self.world, names)))
 
     def lose(self, share: float, *names: str) -> None:
-        """Lose a share of the packets that these hosts send, or that all send if none is named, until ``heal``."""
-        self._hosts(names)
+        """Drop the fraction ``share`` of these hosts' packets, until ``heal``. Without names, it affects all hosts."""
+        self._require_hosts(names)
         self.world.network.apply(Rule(names or EVERYONE, EVERYONE, loss=share))
 
     def pause(self, *names: str) -> None:
         """Stop these processes where they are, until ``resume`` or ``heal``."""
-        for host in self._hosts(names):
+        for host in self._require_hosts(names):
             host.pause()
 
     def resume(self, *names: str) -> None:
         """Let these processes continue."""
-        for host in self._hosts(names):
+        for host in self._require_hosts(names):
             host.resume()
 
     def kill(self, *names: str) -> None:
         """End these programs at once. ``restart`` and ``heal`` start them again."""
-        for host in self._hosts(names):
+        for host in self._require_hosts(names):
             host.kill()
 
     def power_off(self, *names: str) -> None:
         """Switch these hosts' machines off until ``restart``: peers learn nothing, and unsynced writes may be lost."""
-        for host in self._hosts(names):
+        for host in self._require_hosts(names):
             host.power_off()
 
     def restart(self, *names: str) -> None:
         """Restart these programs, whether they run or not."""
-        for host in self._hosts(names):
+        for host in self._require_hosts(names):
             host.kill()
             host.start()
 
@@ -366,11 +381,11 @@ class Simulation:
         return self.world.now - started
 
     def close(self) -> None:
-        """End the world."""
+        """Stop all hosts, and clean up their coroutines."""
         self.world.close()
 
     def describe(self) -> str:
-        """The seed, the time and the faults so far: what to know when a test has failed."""
+        """Return the seed, the simulated time and the faults of ``chaos`` so far, for the report of a failed test."""
         lines = [f"seed {self.seed}, {self.world.now:.3f} simulated seconds, trace {self.world.trace.digest()}"]
         lines += [f"  {fault}" for fault in self.faults if fault.at <= self.world.now]
         return "\n".join(lines)

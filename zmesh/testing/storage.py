@@ -124,21 +124,25 @@ class CommitLog:
     def persist(self, records: Sequence[Record], done: Callable[[], None]) -> None:
         """Submit these records until it succeeds."""
 
-        def settle(is_committed: bool) -> None:
+        def on_commit(is_committed: bool) -> None:
             if is_committed:
                 done()
             else:
                 self._host.after(0.1, self.persist, records, done)
 
-        self.submit(records, settle)
+        self.submit(records, on_commit)
 
     def flush(self) -> None:
         """Commit everything submitted, at once. Call it before closing the file."""
         while self._group:
-            if (self._is_written or self._append()) and self._try_sync():
+            # If a step fails, it completes the group itself.
+            is_written = self._is_written or self._append()
+            is_synced = is_written and self._try_sync()
+            if is_synced:
                 self._complete(True)
 
     def _load(self) -> list[Record]:
+        """Read the records of all intact groups, and truncate the file after them."""
         content = self._file.read()
         offset = 0
         found = list[Record]()
@@ -146,7 +150,8 @@ class CommitLog:
             length, checksum = HEADER.unpack_from(content, offset)
             start = offset + HEADER.size
             group = content[start : start + length]
-            if not length or len(group) < length or zlib.crc32(group) != checksum:
+            is_complete = length > 0 and len(group) == length
+            if not is_complete or zlib.crc32(group) != checksum:
                 break
             found += msgspec.msgpack.decode(group)
             offset = start + length
@@ -165,9 +170,13 @@ class CommitLog:
         # ``flush`` may have handled the group that this call was scheduled for.
         if not self._group or self._is_written:
             return
-        if (self.crash is not None and self.crash.comes(BEFORE_WRITE)) or not self._append():
+        if self.crash is not None and self.crash.comes(BEFORE_WRITE):
             return
-        if self.crash is None or not self.crash.comes(BEFORE_SYNC):
+        is_appended = self._append()
+        if not is_appended:
+            return
+        has_crashed = self.crash is not None and self.crash.comes(BEFORE_SYNC)
+        if not has_crashed:
             self._host.after(self._rng.uniform(*WRITE_S), self._sync)
 
     def _append(self) -> bool:
@@ -186,7 +195,11 @@ class CommitLog:
     def _sync(self) -> None:
         if not self._is_written:
             return  # ``flush`` has synced the group already.
-        if self._try_sync() and (self.crash is None or not self.crash.comes(BEFORE_CALLBACKS)):
+        is_synced = self._try_sync()
+        if not is_synced:
+            return
+        has_crashed = self.crash is not None and self.crash.comes(BEFORE_CALLBACKS)
+        if not has_crashed:
             self._complete(True)
 
     def _try_sync(self) -> bool:
@@ -202,6 +215,7 @@ class CommitLog:
         return True
 
     def _complete(self, is_committed: bool) -> None:
+        """Report the group's outcome to its submitters, and start the next group."""
         finished = self._group
         self._group = []
         if not is_committed:
@@ -223,7 +237,9 @@ FULL: Final = "the simulated disk is full"
 
 
 class SimulatedMemberDisk:
-    """A simulated ``ReplicaDisk`` and ``ValueDisk``. It fails on a gap in the log, as the SQLite file does.
+    """The Raft log, snapshot and values of one replica: a simulated ``ReplicaDisk`` and ``ValueDisk``.
+
+    Like the real SQLite file, it fails on a gap in the log. ``call`` schedules a callback on the node's event loop.
 
     Each write is a record: a key of ``_appliers``, followed by the arguments of that method. A record is applied to the
     state in memory once it is committed, and again whenever the file is opened.
@@ -297,12 +313,12 @@ class SimulatedMemberDisk:
         self._write(record, lambda error: self._call(self._on_done, token, error))
 
     def _write(self, record: Record, done: Callable[[JournalError | None], object]) -> None:
-        def settle(is_committed: bool) -> None:
+        def on_commit(is_committed: bool) -> None:
             if is_committed:
                 self._apply(record)
             done(None if is_committed else JournalError(FULL))
 
-        self._log.submit([record], settle)
+        self._log.submit([record], on_commit)
 
     async def _commit(self, record: Record) -> None:
         future: asyncio.Future[JournalError | None] = asyncio.get_running_loop().create_future()
@@ -312,7 +328,8 @@ class SimulatedMemberDisk:
                 future.set_result(error)
 
         self._write(record, lambda error: self._call(resolve, error))
-        if (error := await future) is not None:
+        error = await future
+        if error is not None:
             raise error
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
@@ -395,9 +412,9 @@ class SimulatedMemberDisk:
         self._incoming.append(data)
 
     def _install(self, record: list[Any]) -> None:
-        self._replace(record, self._incoming)
+        self._replace_snapshot(record, self._incoming)
 
-    def _replace(self, record: list[Any], pieces: list[bytes]) -> None:
+    def _replace_snapshot(self, record: list[Any], pieces: list[bytes]) -> None:
         """Replace the snapshot.
 
         A log that lacks the snapshot's last entry is too short or has diverged, and is cleared.
@@ -425,7 +442,7 @@ class SimulatedMemberDisk:
         "values": _change_values,
         "piece": _keep_piece,
         "install": _install,
-        "own": _replace,
+        "own": _replace_snapshot,
     }
 
 
@@ -452,6 +469,7 @@ class SimulatedReplicaStorage:
         return {owner.identity: SimulatedReplicaStorage(self._host, owner) for owner in owners}
 
     def try_lock(self, node_id: str) -> bool:
+        """Lock the replica, unless a running process holds the lock. Returns whether that succeeded."""
         if self._owner.replica_lock is not None:
             holder, run = self._owner.replica_lock
             if holder.is_up and holder.run == run:
@@ -669,7 +687,9 @@ class SimulatedJournal:
             self._log.records.append([host.random("journal").randbytes(JOURNAL_ID_BYTES)])
             self._log.submit(self._log.records, self._check_created)
             self._log.flush()
-        ((self.journal_id,), *changes) = self._log.records
+        # The first record has the journal's id, and each later one has an SQL statement.
+        id_record, *changes = self._log.records
+        (self.journal_id,) = id_record
         for sql, parameters in changes:
             self._connection.execute(sql, parameters)
         self._connection.changes.clear()
@@ -683,7 +703,7 @@ class SimulatedJournal:
     ) -> None:
         self._queue.append(JournalTask(work, done))
         if not self._group:
-            self._host.after(IDLE_S if may_wait else 0.0, self._begin)
+            self._host.after(IDLE_S if may_wait else 0.0, self._begin_transaction)
 
     def store(
         self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None, *, is_atomic: bool = False
@@ -717,10 +737,10 @@ class SimulatedJournal:
 
     def _flush(self) -> None:
         while self._group or self._queue:
-            self._begin()
+            self._begin_transaction()
             self._log.flush()
 
-    def _begin(self) -> None:
+    def _begin_transaction(self) -> None:
         """Do all that is queued in one transaction, which ends when the disk has it."""
         if self._group or not self._queue:
             return
@@ -728,15 +748,15 @@ class SimulatedJournal:
         self._queue = []
         self._connection.execute("BEGIN")
         for task in self._group:
-            self._do(task)
+            self._run_task(task)
         changes = self._connection.changes
         self._connection.changes = []
         if changes:
-            self._log.submit(changes, self._end)
+            self._log.submit(changes, self._end_transaction)
         else:
-            self._end(True)
+            self._end_transaction(True)
 
-    def _do(self, task: JournalTask[Any]) -> None:
+    def _run_task(self, task: JournalTask[Any]) -> None:
         """Do a task. If it fails, undo what it has done."""
         before = len(self._connection.changes)
         self._connection.execute("SAVEPOINT work")
@@ -748,7 +768,7 @@ class SimulatedJournal:
             del self._connection.changes[before:]
         self._connection.execute("RELEASE work")
 
-    def _end(self, is_committed: bool) -> None:
+    def _end_transaction(self, is_committed: bool) -> None:
         self._connection.execute("COMMIT" if is_committed else "ROLLBACK")
         group = self._group
         self._group = []
@@ -764,7 +784,7 @@ class SimulatedJournal:
             for loss in losses:
                 self._call(self._on_loss, loss)
         if self._queue:
-            self._host.after(0.0, self._begin)
+            self._host.after(0.0, self._begin_transaction)
 
 
 class SimulatedMessages:

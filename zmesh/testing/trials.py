@@ -52,7 +52,10 @@ from zmesh.testing.scenario import (
 
 @exported_from("zmesh.testing")
 def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:
-    """For tests: run the scenario of a seed, or a given one. Raises ``AssertionError`` with a report if it fails."""
+    """Run one trial of a subject, and raise ``AssertionError`` with a report if it fails.
+
+    ``seed`` is the seed from which the scenario is drawn, or a complete ``Scenario``.
+    """
     scenario = seed if isinstance(seed, Scenario) else draw_scenario(subject_class.settings, seed)
     outcome = run_trial(scenario, subject_class)
     if outcome.is_failure:
@@ -101,7 +104,8 @@ def resolve(name: str) -> type[Subject]:
     try:
         found = getattr(importlib.import_module(module_name), class_name)
     except (ImportError, AttributeError) as error:
-        if name in SUBJECTS and isinstance(error, ModuleNotFoundError) and module_name.startswith(str(error.name)):
+        is_module_missing = isinstance(error, ModuleNotFoundError) and module_name.startswith(str(error.name))
+        if name in SUBJECTS and is_module_missing:
             raise UsageError(
                 f"the subject {name} is not installed: it is in tests/subjects of zmesh's repository, "
                 "so run this command in a checkout of it"
@@ -172,11 +176,14 @@ class SoakReport(Struct, frozen=True):
 
 
 def soak(subject: str, seeds: range, jobs: int, on_progress: Callable[[TrialRow], None]) -> SoakReport:
-    """Run every seed; ``on_progress`` is called with each trial as it ends. Interrupted, it reports what it has."""
+    """Run a trial for every seed in ``jobs`` processes, and call ``on_progress`` with each result.
+
+    After Ctrl-C, the report covers the trials that have finished.
+    """
     started = time.monotonic()
     rows: list[TrialRow] = []
     with _Interrupts() as interrupts:
-        for row in _rows(subject, seeds, jobs, interrupts):
+        for row in _run_trials(subject, seeds, jobs, interrupts):
             rows.append(row)
             on_progress(row)
     return _sum_up(subject, seeds, rows, interrupts.was_interrupted, time.monotonic() - started)
@@ -209,8 +216,13 @@ def _run_chunk(subject: str, seeds: range) -> list[TrialRow]:
     return [run_seed(subject, seed) for seed in seeds]
 
 
-def _rows(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Iterator[TrialRow]:
-    rows = _rows_of_pool(subject, seeds, jobs, interrupts) if jobs > 1 else (run_seed(subject, seed) for seed in seeds)
+def _run_trials(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Iterator[TrialRow]:
+    """Yield the result of each trial as it finishes, until all seeds have run or the user interrupts."""
+    rows = (
+        _run_trials_in_pool(subject, seeds, jobs, interrupts)
+        if jobs > 1
+        else (run_seed(subject, seed) for seed in seeds)
+    )
     with closing(rows):
         for row in rows:
             yield row
@@ -218,7 +230,7 @@ def _rows(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Ite
                 return
 
 
-def _rows_of_pool(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Generator[TrialRow]:
+def _run_trials_in_pool(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Generator[TrialRow]:
     chunks = iter([seeds[start : start + CHUNK] for start in range(0, len(seeds), CHUNK)])
     # Processes are spawned, because a forked child inherits its parent's locks, and may hang on them.
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), hide_warnings) as pool:
@@ -323,7 +335,7 @@ def digests(subject: str, seeds: range) -> Iterator[str]:
 def replay(subject: str, seeds: range, replays: int, jobs: int, on_progress: Callable[[], None]) -> list[Difference]:
     """Run the seeds ``replays`` times, each time in another process, and return where one differs from the first."""
     with ThreadPoolExecutor(jobs) as pool:
-        runs = pool.map(lambda hash_seed: _in_a_process(subject, seeds, hash_seed), range(1, replays + 1))
+        runs = pool.map(lambda hash_seed: _digests_from_subprocess(subject, seeds, hash_seed), range(1, replays + 1))
         first = next(runs)
         on_progress()
         found = []
@@ -334,7 +346,7 @@ def replay(subject: str, seeds: range, replays: int, jobs: int, on_progress: Cal
     return found
 
 
-def _in_a_process(subject: str, seeds: range, hash_seed: int) -> list[str]:
+def _digests_from_subprocess(subject: str, seeds: range, hash_seed: int) -> list[str]:
     command = [sys.executable, "-m", "zmesh.testing", "digests", subject]
     command += ["--first", str(seeds.start), "--seeds", str(len(seeds))]
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
@@ -369,7 +381,10 @@ class Shrunk(Struct, frozen=True):
 
 @exported_from("zmesh.testing")
 def shrink(outcome: Outcome, run: Callable[[Scenario], Outcome], *, max_trials: int = MAX_TRIALS) -> Shrunk:
-    """Look for a smaller scenario that fails in the same way. ``run`` runs one."""
+    """Reduce the scenario of a failed ``outcome`` to a smaller one that fails in the same way.
+
+    ``run`` runs a candidate scenario, usually with ``run_trial``. It is called at most ``max_trials`` times.
+    """
     require(outcome.is_failure, "cannot shrink a scenario that did not fail")
     search = _Search(outcome, run, max_trials)
     while search.improve():
@@ -378,6 +393,8 @@ def shrink(outcome: Outcome, run: Callable[[Scenario], Outcome], *, max_trials: 
 
 
 class _Search:
+    """A greedy search for a smaller failing scenario. ``best`` is the outcome of the smallest one so far."""
+
     def __init__(self, outcome: Outcome, run: Callable[[Scenario], Outcome], max_trials: int) -> None:
         self.best = outcome
         self.trials = 0
@@ -389,12 +406,15 @@ class _Search:
         """Try all steps once. Returns whether any helped."""
         before = self.best.scenario
         self._drop_faults()
-        for step in (_end_earlier, _fewer_nodes, _fewer_hosts, _kinder, _shorter_faults, _sooner):
-            while any(self._try(candidate) for candidate in step(self.best)):
-                pass
+        for step in (_end_earlier, _fewer_nodes, _fewer_hosts, _better_conditions, _shorter_faults, _earlier_faults):
+            # Repeat each step until none of its proposals is accepted.
+            has_improved = True
+            while has_improved:
+                has_improved = any(self._try_candidate(candidate) for candidate in step(self.best))
         return self.best.scenario != before
 
-    def _try(self, candidate: Scenario) -> bool:
+    def _try_candidate(self, candidate: Scenario) -> bool:
+        """Run a candidate, and make it the best one if it fails in the same way. Returns whether it did."""
         if self.trials >= self._max_trials or candidate == self.best.scenario:
             return False
         self.trials += 1
@@ -405,12 +425,13 @@ class _Search:
         return True
 
     def _drop_faults(self) -> None:
+        """Try to remove all faults, then each half of them, and so on down to single faults."""
         size = len(self.best.scenario.faults)
         while size:
             start = 0
             while start < len(self.best.scenario.faults):
                 faults = self.best.scenario.faults
-                if not self._try(replace(self.best.scenario, faults=faults[:start] + faults[start + size :])):
+                if not self._try_candidate(replace(self.best.scenario, faults=faults[:start] + faults[start + size :])):
                     start += size
             size //= 2
 
@@ -431,7 +452,7 @@ def _fewer_nodes(outcome: Outcome) -> Iterator[Scenario]:
     if scenario.nodes <= 1:
         return
     remaining = names_of(scenario.nodes - 1)
-    yield replace(scenario, nodes=len(remaining), faults=_among(scenario.faults, remaining))
+    yield replace(scenario, nodes=len(remaining), faults=_restricted_to(scenario.faults, remaining))
     # The failure may need the faults of the last host, so each other host gets them in turn.
     if scenario.nodes > 2:
         last = names_of(scenario.nodes)[-1]
@@ -440,7 +461,7 @@ def _fewer_nodes(outcome: Outcome) -> Iterator[Scenario]:
             for fault in scenario.faults:
                 hosts = tuple(name if host == last else host for host in fault.hosts)
                 renamed.append(replace(fault, hosts=hosts))
-            yield replace(scenario, nodes=len(remaining), faults=_among(tuple(renamed), remaining))
+            yield replace(scenario, nodes=len(remaining), faults=_restricted_to(tuple(renamed), remaining))
 
 
 def _fewer_hosts(outcome: Outcome) -> Iterator[Scenario]:
@@ -458,15 +479,17 @@ def _fewer_hosts(outcome: Outcome) -> Iterator[Scenario]:
             yield replace(outcome.scenario, faults=(*faults[:index], fewer, *faults[index + 1 :]))
 
 
-def _among(faults: tuple[Fault, ...], names: list[str]) -> tuple[Fault, ...]:
+def _restricted_to(faults: tuple[Fault, ...], names: list[str]) -> tuple[Fault, ...]:
     """Restrict the faults to the hosts in ``names``, and drop each fault that loses all its hosts."""
-    reduced = (
-        replace(fault, hosts=tuple(dict.fromkeys(host for host in fault.hosts if host in names))) for fault in faults
-    )
-    return tuple(new for new, old in zip(reduced, faults, strict=True) if new.hosts or not old.hosts)
+    kept = []
+    for fault in faults:
+        hosts = tuple(dict.fromkeys(host for host in fault.hosts if host in names))
+        if hosts or not fault.hosts:
+            kept.append(replace(fault, hosts=hosts))
+    return tuple(kept)
 
 
-def _kinder(outcome: Outcome) -> Iterator[Scenario]:
+def _better_conditions(outcome: Outcome) -> Iterator[Scenario]:
     """Remove one imperfection of the network or the clocks at a time."""
     scenario = outcome.scenario
     yield replace(scenario, loss=0.0)
@@ -485,7 +508,7 @@ def _shorter_faults(outcome: Outcome) -> Iterator[Scenario]:
             yield replace(outcome.scenario, faults=(*faults[:index], shorter, *faults[index + 1 :]))
 
 
-def _sooner(outcome: Outcome) -> Iterator[Scenario]:
+def _earlier_faults(outcome: Outcome) -> Iterator[Scenario]:
     """Halve the quiet time before each fault."""
     faults = outcome.scenario.faults
     previous = 0.0
@@ -499,11 +522,11 @@ def _sooner(outcome: Outcome) -> Iterator[Scenario]:
 
 # -- scenarios from files ----------------------------------------------------------------------------------------------
 
-# What ``--save`` wrote, perhaps edited, is checked before it is run.
+# Users may edit the file that ``--save`` wrote, so it is validated before it is run.
 
 
-SHARES: Final = ("loss", "duplicate", "reorder")
-TIMES: Final = ("fault_s", "settle_s", "skew_s", "drift")
+FRACTION_FIELDS: Final = ("loss", "duplicate", "reorder")
+NON_NEGATIVE_FIELDS: Final = ("fault_s", "settle_s", "skew_s", "drift")
 # These kinds of faults need no host.
 HOSTLESS_KINDS: Final = frozenset(
     ("upgrade", "cut_out", "cut_in", "partition", "flap", "clog", "loss", "duplicate", "reorder", "throttle", "delay")
@@ -532,10 +555,10 @@ def _errors(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
         yield f"the scenario is for the subject {scenario.subject!r}, not {subject!r}"
     if scenario.nodes < 1:
         yield f"nodes={scenario.nodes} must be at least 1"
-    for name in SHARES:
+    for name in FRACTION_FIELDS:
         if not 0.0 <= getattr(scenario, name) <= 1.0:
             yield f"{name}={getattr(scenario, name)} must be a fraction from 0 to 1"
-    for name in TIMES:
+    for name in NON_NEGATIVE_FIELDS:
         if getattr(scenario, name) < 0.0:
             yield f"{name}={getattr(scenario, name)} must not be negative"
     minimum_s, mean_s = scenario.delay_s
@@ -624,7 +647,7 @@ def python() -> str:
 
 
 GIT_TIMEOUT_S: Final = 10
-OURS: Final = Path(__file__).parents[1]
+PACKAGE_DIRECTORY: Final = Path(__file__).parents[1]
 
 
 def revision_of_subject(subject: str) -> str:
@@ -635,7 +658,10 @@ def revision_of_subject(subject: str) -> str:
 
 
 def revision_of(source: str | Path | None) -> str:
-    """``commit 4f3f266a8c50 of REPOSITORY, zmesh 0.1.0`` if git tracks the file, else ``zmesh 0.1.0``.
+    """Describe the version of the code in the file ``source``.
+
+    The result is like ``commit 4f3f266a8c50 of REPOSITORY, zmesh 0.1.0`` if git tracks the file, and like ``zmesh
+    0.1.0`` otherwise.
 
     A + after the commit means that files of the repository have changed since.
     """
@@ -652,7 +678,7 @@ def revision_of(source: str | Path | None) -> str:
         is_changed = bool(_git(Path(root), "status", "--porcelain", "--untracked-files=no"))
     except (OSError, subprocess.SubprocessError):
         return version
-    name = "zmesh" if OURS in file.parents else Path(root).name
+    name = "zmesh" if PACKAGE_DIRECTORY in file.parents else Path(root).name
     mark = "+" if is_changed else ""
     return f"commit {commit}{mark} of {name}, {version}"
 

@@ -7,6 +7,10 @@ for safety violations. The world's own clock shows the *true time*, from which t
 The queue is a heap of plain tuples ``(at, order, action, first, second, third)``. At the time ``at``, the world calls
 ``action(first, second, third)``. ``order`` is a unique sequence number. So simultaneous events run in the order in
 which they were scheduled, and the heap never compares the remaining fields.
+
+These classes form one event loop, and all refer to each other. A message takes this path: ``Host.send`` passes it to
+``Network.send``, which queues a ``deliver`` event. The world runs that event, which calls ``Process.receive``. The host
+then asks the process for its next deadline, and queues a ``fire`` event for that time.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from msgspec import Struct
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.security.keystore import next_incarnation
+from zmesh.security.node_identities import next_incarnation
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.testing.conditions import LAN, QUANTILES, Clock, Conditions, Disk, Rule, Trace, require
 from zmesh.testing.conditions import stream as random_stream
@@ -33,7 +37,7 @@ __tracebackhide__ = True
 
 @exported_from("zmesh.testing")
 class SimulationFailure(AssertionError):
-    """A property does not hold. ``at`` is simulated time in seconds."""
+    """Raised when the system under test violates a property. ``at`` is the simulated time in seconds."""
 
     kind = "failure"
     """The name of this kind of failure, for messages."""
@@ -51,7 +55,7 @@ class SimulationFailure(AssertionError):
 
 @exported_from("zmesh.testing")
 class SafetyViolation(SimulationFailure):
-    """Something happened that must never happen."""
+    """Raised when an invariant is broken, a program raises an unhandled exception, or the test deadlocks."""
 
     kind = "safety violation"
     """The name of this kind of failure, for messages."""
@@ -59,7 +63,7 @@ class SafetyViolation(SimulationFailure):
 
 @exported_from("zmesh.testing")
 class LivenessFailure(SimulationFailure):
-    """All faults were healed, and what must happen then did not, within its bound."""
+    """Raised when the system does not reach the expected state within its time limit."""
 
     kind = "liveness failure"
     """The name of this kind of failure, for messages."""
@@ -67,9 +71,10 @@ class LivenessFailure(SimulationFailure):
 
 @exported_from("zmesh.testing")
 class Checker:
-    """Watches what must never happen, and calls ``world.fail`` when it does. Override the methods that you need.
+    """Checks an invariant during a simulation, and calls ``world.fail`` if it is broken.
 
-    A checker may use knowledge that no process has: who is really up, what was really sent.
+    Override ``observed`` or ``stepped``, and register the checker with ``World.watch``. A checker may use knowledge
+    that no process has, such as which hosts are really up.
     """
 
     def __init__(self, world: World) -> None:
@@ -77,10 +82,10 @@ class Checker:
         """The world that is checked."""
 
     def observed(self, host: Host, observation: Any) -> None:
-        """A process reported something."""
+        """Called with each value that a process passes to ``Host.observe``."""
 
     def stepped(self) -> None:
-        """An event has happened."""
+        """Called after every event of the simulation."""
 
 
 @exported_from("zmesh.testing")
@@ -143,12 +148,12 @@ class World:
         self._full_trace = full_trace
         self.observers: list[Checker] = []
         """The checkers that get the observations of processes."""
-        self._steppers: list[Checker] = []
+        self._step_checkers: list[Checker] = []
 
     # -- building ------------------------------------------------------------------------------------------------------
 
     def random(self, *purpose: str | int) -> random.Random:
-        """The random stream for a purpose, by name."""
+        """Return a random generator that is determined by the seed and the labels in ``purpose``."""
         return random_stream(self.seed, "world", *purpose)
 
     def add(
@@ -160,7 +165,9 @@ class World:
         identity: str | None = None,
         address: str | None = None,
     ) -> Host:
-        """Add a host, not started. ``program`` makes a process for each start, ``newer`` after an upgrade.
+        """Add a host, and return it without starting it.
+
+        ``program`` creates the ``Process`` at each start. ``newer`` replaces ``program`` after ``Host.upgrade``.
 
         Receivers see ``identity`` as the sender of the host's messages. Other hosts send to its ``address``. Both
         default to ``name``.
@@ -186,16 +193,16 @@ class World:
         return [host for host in self.hosts.values() if machine_of(host.name) == machine]
 
     def watch(self, checker: Checker) -> None:
-        """Show a checker everything that happens from now on."""
+        """Register a checker for all further observations and events."""
         if type(checker).observed is not Checker.observed:
             self.observers.append(checker)
         if type(checker).stepped is not Checker.stepped:
-            self._steppers.append(checker)
+            self._step_checkers.append(checker)
 
     # -- scheduling ----------------------------------------------------------------------------------------------------
 
     def push(self, at: float, action: Callable[[Any, Any, Any], None], first: Any, second: Any, third: Any) -> None:
-        """Schedule an event; the hot path does this itself."""
+        """Schedule the call ``action(first, second, third)`` for the true time ``at``."""
         heappush(self.queue, (at, self.next_order(), action, first, second, third))
 
     def push_after(
@@ -233,7 +240,10 @@ class World:
         return self._run_one(until)
 
     def converge(self, complaints: Callable[[], list[str]], within_s: float, *, every_s: float = 0.25) -> float:
-        """Run until there are no complaints; returns the time taken. Raises ``LivenessFailure`` after ``within_s``."""
+        """Run until ``complaints()`` returns an empty list, and return how many simulated seconds that took.
+
+        It is polled every ``every_s`` seconds. Raises ``LivenessFailure`` after ``within_s``.
+        """
         started = self.now
         end = self.now + within_s
         while remaining := complaints():
@@ -245,7 +255,7 @@ class World:
 
     def _run_batch(self, when: float) -> bool:
         """Run up to ``BATCH`` events. Returns whether any may be left."""
-        if self._full_trace or self._steppers:
+        if self._full_trace or self._step_checkers:
             return all(self._run_one(when) for _ in range(BATCH))
         queue = self.queue
         pop = heappop
@@ -283,7 +293,7 @@ class World:
         if self._full_trace and action in (deliver, arrive):
             self.trace.add_text(f"{first.name} {second}: {third!r}")
         action(first, second, third)
-        for checker in self._steppers:
+        for checker in self._step_checkers:
             checker.stepped()
         return True
 
@@ -305,7 +315,7 @@ class World:
             checker.observed(host, observation)
 
     def fail(self, host: Host | None, what: str) -> None:
-        """Report that something happened that must never happen. Raises ``SafetyViolation``."""
+        """Report a broken invariant, which ``what`` describes. Raises ``SafetyViolation``."""
         if self._failure is None:
             self._failure = SafetyViolation(what, at=self.now, host=host.name if host is not None else "")
         raise self._failure
@@ -344,6 +354,10 @@ class Host:
     """One program on a simulated machine, with its files. ``World.machine`` lists the hosts that fail together.
 
     ``name`` identifies it in the world, receivers see its ``identity``, and messages are sent to its ``address``.
+
+    A host is down until ``start`` creates a ``Process``. The process handles one *input* at a time: a message, a
+    timeout or a callback. While it is paused or busy, its inputs wait in a queue. ``kill`` and ``power_off`` end the
+    process, but the disk and the clock remain for the next start.
     """
 
     __slots__ = (
@@ -463,7 +477,7 @@ class Host:
         return self.incarnation
 
     def random(self, purpose: str) -> random.Random:
-        """A random stream for one purpose of the present run."""
+        """Return a deterministic random generator for ``purpose``. Each restart of the host gets different numbers."""
         return random_stream(self.world.seed, "host", self.name, self.run, purpose)
 
     def send(self, address: str, message: Any, size: int = 0) -> None:
@@ -492,7 +506,7 @@ class Host:
         return self._disk
 
     def observe(self, observation: Any) -> None:
-        """Report something to the checkers and the trace."""
+        """Pass ``observation`` to every ``Checker``, and add it to the run's trace."""
         self.world.observe(self, observation)
 
     def spend(self, seconds: float) -> None:
@@ -511,7 +525,7 @@ class Host:
 
     @property
     def troubled_at(self) -> float:
-        """When the host or its links last had a fault; infinity while one lasts. Checkers ask this."""
+        """The true time at which the host or its links last had a fault, or infinity during a fault."""
         if self.process is None or self.is_paused or self.cost_s:
             return NEVER
         return max(self.changed_at, self.world.network.troubled_at(self.name))
@@ -599,12 +613,12 @@ class Host:
             return
         self.is_paused = False
         self.changed_at = self.world.now
-        # A pending ``work_off`` event for the old inbox does nothing once that is replaced.
+        # A pending ``drain_inbox`` event for the old inbox does nothing once that is replaced.
         inbox = deque(self.inbox)
         self.inbox = inbox
         if self.armed <= self.now and self.chance() < 0.5:
             inbox.appendleft((time_out, self.armed, self.run))
-        self.world.push_after(0.0, work_off, self, inbox, None)
+        self.world.push_after(0.0, drain_inbox, self, inbox, None)
 
     def pause_for(self, seconds: float) -> None:
         """Stop the process for ``seconds`` of true time."""
@@ -613,12 +627,12 @@ class Host:
             self.world.push_after(seconds, resume, self, self.run, None)
 
     def slow_down(self, cost_s: float) -> None:
-        """Let every input take ``cost_s`` seconds from now on; 0.0 ends that."""
+        """Make every input take ``cost_s`` seconds from now on. Pass 0.0 to restore full speed."""
         self.cost_s = cost_s
         self.changed_at = self.world.now
 
     def drift(self, rate: float) -> None:
-        """Run its clocks at ``rate`` from now on; 1.0 is right."""
+        """Run the host's clocks at ``rate`` times the true speed from now on."""
         self.clock.drift(self.world.now, rate)
         self.armed = NEVER
         self.arm()
@@ -653,13 +667,13 @@ class Host:
     def finish_input(self) -> None:
         """Internal. If the input took time, let the next inputs wait for that long."""
         if self.inbox is not None or self.process is None:
-            return  # While there is an inbox, ``work_off`` accounts for the time.
+            return  # While there is an inbox, ``drain_inbox`` accounts for the time.
         busy_s = self.busy_s + self.cost_s
         self.busy_s = 0.0
         if busy_s:
             self.inbox = deque()
             self.is_open = False
-            self.world.push_after(busy_s, work_off, self, self.inbox, None)
+            self.world.push_after(busy_s, drain_inbox, self, self.inbox, None)
 
     def count_spin(self, now: float) -> None:
         """Internal. Fail on a machine that is due again immediately, forever: it would stop the world's clock."""
@@ -690,23 +704,23 @@ class Process:
         """The host through which the process sends messages, reports observations and reads the time."""
 
     def start(self, now: float) -> None:
-        """The first input."""
+        """Called once, when the process starts."""
 
     def receive(self, now: float, sender: str, message: Any) -> None:
-        """A message from the host whose identity is ``sender``."""
+        """Called with each message that arrives. ``sender`` is the identity of the sending host."""
 
     def handle_timeout(self, now: float) -> None:
-        """``next_deadline`` has come."""
+        """Called when the time that ``next_deadline`` returned has come."""
 
     def next_deadline(self) -> float | None:
-        """When ``handle_timeout`` is due; asked after each input."""
+        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
         return None
 
     def disconnected(self, now: float, peer: str) -> None:
-        """A connection with the host whose identity is ``peer`` has closed."""
+        """Called when a connection has closed. ``peer`` is the identity of the other host."""
 
     def ended(self) -> None:
-        """The process was killed or its host switched off. This is no input, and nothing may run after it."""
+        """Called when the process is killed or loses power. The process must do nothing afterwards."""
 
     def bury(self) -> None:
         """Internal. Called when the world is closed, for processes that were put into its ``graveyard``."""
@@ -714,16 +728,20 @@ class Process:
 
 @exported_from("zmesh.testing")
 class Machine(Protocol):
-    """A protocol without I/O: it takes inputs with the time, and returns effects in the order to carry them out."""
+    """A sans-I/O state machine, which ``MachineProcess`` can run.
+
+    It gets the current time with each input, and returns *effects*: descriptions of actions, such as sending a message,
+    that the caller carries out in order.
+    """
 
     def receive(self, now: float, sender: str, message: Any) -> Iterable[Any]:
-        """Take in a message, and return what to do."""
+        """Handle a message, and return the effects."""
 
     def handle_timeout(self, now: float) -> Iterable[Any]:
-        """Do what is due, and return what to do."""
+        """Handle the timers that have expired, and return the effects."""
 
     def next_deadline(self) -> float | None:
-        """When ``handle_timeout`` is due."""
+        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
 
 
 @exported_from("zmesh.testing")
@@ -764,18 +782,18 @@ class MachineProcess(Process):
 # -- events that concern a host ----------------------------------------------------------------------------------------
 
 # The queue calls ``action(host, first, second)``. These are functions and not closures, because this is the hot path.
-# While the process is paused or busy, its inputs are held; ``work_off`` then passes them on, each as an event.
+# While the process is paused or busy, its inputs are held; ``drain_inbox`` then passes them on, each as an event.
 
 
 def deliver(host: Host, sender: str, message: Any) -> None:
     """A message arrives."""
     if not host.is_open:
-        host.hold(_take_in, sender, message)
+        host.hold(_deliver_now, sender, message)
         return
-    _take_in(host, sender, message)
+    _deliver_now(host, sender, message)
 
 
-def _take_in(host: Host, sender: str, message: Any) -> None:
+def _deliver_now(host: Host, sender: str, message: Any) -> None:
     process = host.process
     if process is None:
         return
@@ -865,7 +883,7 @@ def resume(host: Host, run: int, _: None) -> None:
         host.resume()
 
 
-def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
+def drain_inbox(host: Host, inbox: deque[Waiting], _: None) -> None:
     """Give the process one input from its inbox, and schedule another event for the next input."""
     if host.inbox is not inbox or host.is_paused:
         return
@@ -878,7 +896,7 @@ def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
     if host.inbox is inbox:
         busy_s = host.busy_s + host.cost_s
         host.busy_s = 0.0
-        host.world.push_after(busy_s, work_off, host, inbox, None)
+        host.world.push_after(busy_s, drain_inbox, host, inbox, None)
 
 
 # -- the network -------------------------------------------------------------------------------------------------------
@@ -891,7 +909,7 @@ def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
 # This is just below the size of a delay table, so that rounding cannot turn a random number into an index beyond it.
 BELOW_QUANTILES: Final = QUANTILES - 2.0**-30
 # This many ended rules are remembered, because checkers ask about the faults of the last seconds.
-REMEMBERED: Final = 1024
+MAX_ENDED_RULES: Final = 1024
 
 
 class SimulatedLink:
@@ -952,7 +970,7 @@ class Network:
         self._base: dict[tuple[str, str], Conditions] = {}
         self._rules: list[Rule] = []
         # These are the serious faults that are over, each with the time when it ended.
-        self._ended: deque[tuple[float, Rule]] = deque(maxlen=REMEMBERED)
+        self._ended: deque[tuple[float, Rule]] = deque(maxlen=MAX_ENDED_RULES)
 
     # -- what a scenario does ------------------------------------------------------------------------------------------
 
@@ -972,13 +990,13 @@ class Network:
         for rule in rules:
             found = [i for i, in_force in enumerate(self._rules) if in_force is rule]
             require(found, "cannot remove a network fault rule that is not active")
-            self._forget(self._rules.pop(found[0]))
+            self._record_ended_rule(self._rules.pop(found[0]))
             self._refresh(rule)
 
     def lift_all(self) -> None:
         """Heal every link."""
         for rule in self._rules:
-            self._forget(rule)
+            self._record_ended_rule(rule)
         self._rules.clear()
         self._refresh(Rule())
 
@@ -1096,7 +1114,7 @@ class Network:
             link.arrives_at = at = max(at, link.arrives_at)
             self._world.push(at, disconnect, target, source.identity, None)
 
-    def _forget(self, rule: Rule) -> None:
+    def _record_ended_rule(self, rule: Rule) -> None:
         if rule.is_trouble:
             self._ended.append((self._world.now, rule))
 
@@ -1157,7 +1175,7 @@ TURN_S: Final = 0.01
 
 @exported_from("zmesh.testing")
 class Stream:
-    """A connection in one direction, from a process to whoever is at an address, as TCP or a ZeroMQ pipe has it.
+    """A simulated one-way TCP connection, from a process to the host at an address.
 
     While it is open, messages arrive once and in order; a lost packet delays all that follow, and a cut stalls them.
     When it breaks, the last messages under way are lost, and some may arrive after the first of the next connection, as
@@ -1234,7 +1252,10 @@ class Stream:
         return True
 
     def break_(self, keep: float | None = None) -> None:
-        """Break the connection. ``keep`` is the share of what is under way that still arrives; None: a random one."""
+        """Break the connection, which then reconnects.
+
+        ``keep`` is roughly the fraction of the messages in flight that still arrive. By default it is random.
+        """
         if not self.is_open or (self.is_lasting and keep is None):
             return
         now = self.source.world.now
@@ -1248,9 +1269,10 @@ class Stream:
         self._connect_later()
 
     def close(self) -> None:
-        """Close the connection for good. What is under way still arrives."""
+        """Close the connection permanently. Messages in flight still arrive."""
         self._backlog.clear()
         self.is_open = False
+        # No run of the host has this number, so the stream never reconnects.
         self._run = -1
         if self in self.source.streams:
             self.source.streams.remove(self)
@@ -1288,11 +1310,13 @@ class Stream:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _transmit(self, message: Any, size: int) -> None:
+        """Send a message at once, or queue it if it must wait for bandwidth."""
         link = self.source.world.network.link(self.source, self.address)
         if link is None:
             return
-        if not self._unsent and not (size and link.conditions.bytes_per_s):
-            self._carry(link, message)
+        is_throttled = size and link.conditions.bytes_per_s
+        if not self._unsent and not is_throttled:
+            self._schedule_arrival(link, message)
             return
         self._unsent.append((message, size))
         if self not in link.turns:
@@ -1322,11 +1346,12 @@ class Stream:
             if self._unsent_done >= size - 0.5:
                 self._unsent.popleft()
                 self._unsent_done = 0.0
-                self._carry(link, message)
+                self._schedule_arrival(link, message)
         link.turns.rotate(-1)
         Stream._begin_turn(self.source.world, link)
 
-    def _carry(self, link: SimulatedLink, message: Any) -> None:
+    def _schedule_arrival(self, link: SimulatedLink, message: Any) -> None:
+        """Schedule a message's arrival. Each lost packet delays it by one retransmission timeout."""
         source = self.source
         world = self.source.world
         at = world.now + link.table[int(source.chance() * QUANTILES)]
@@ -1343,6 +1368,7 @@ class Stream:
         self._backlog.append((message, size))
 
     def _retransmit(self, epoch: int) -> None:
+        """Send the backlog if the cut has ended. Otherwise try again later, or time out."""
         if epoch != self._epoch or self.source.run != self._run or self.source.process is None:
             return
         if self._is_stalled and self.on_timeout is not None and self.source.world.now - self._stalled_at >= UNACKED_S:

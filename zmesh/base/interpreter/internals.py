@@ -1,6 +1,10 @@
 """Every use of asyncio's private names, of the names and local variables of its frames, and of bytecode.
 
-A new Python may change any of these. Some are needed to replay a job, and replay would silently go wrong without them,
+zmesh resumes an interrupted job by *replay*: it runs the job's function again, and feeds it the recorded results. For
+that, it must see what each task waits for, and which call has created a timer or a task. asyncio has no public API for
+this.
+
+A new Python may change these details. Some are needed to replay a job, and replay would silently go wrong without them,
 so ``check_replay_support`` refuses to run jobs if one is missing. The others are less critical: if one of them is
 missing, a reported stack is shorter, or a deadlock ends only by a timeout.
 
@@ -68,7 +72,9 @@ def _has_known_frames(name: str) -> bool:
         module = str(attrgetter(name)(asyncio).__module__)
     except AttributeError:
         return False
-    return module in _ASYNCIO_API or module.partition(".")[0] not in ("asyncio", "_asyncio")
+    package, _, _ = module.partition(".")
+    is_replaced_by_library = package not in ("asyncio", "_asyncio")
+    return module in _ASYNCIO_API or is_replaced_by_library
 
 
 # -- tasks and futures -------------------------------------------------------------------------------------------------
@@ -98,8 +104,9 @@ def awaited_futures(waiting: object) -> Iterator[object]:
     """Yield a task or future, and everything that it awaits or gathers, directly or through other tasks."""
     yield waiting
     awaited = awaited_future(waiting)
-    for each in [awaited] if awaited else gathered_futures(waiting):
-        yield from awaited_futures(each)
+    children = [awaited] if awaited else gathered_futures(waiting)
+    for child in children:
+        yield from awaited_futures(child)
 
 
 def task_group_exit(task: object) -> object:
@@ -136,7 +143,8 @@ def asyncio_frames(depth: int = 2) -> list[FrameType] | None:
             # user's code, because the task directly runs an asyncio coroutine, such as ``asyncio.sleep``.
             return frames
         else:
-            return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
+            is_internal_caller = module.startswith(("zmesh.", "asyncio.", "uvloop"))
+            return None if is_internal_caller else frames
     return None
 
 
@@ -159,7 +167,7 @@ def arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
         if frame.f_code.co_qualname in _AS_COMPLETED:
             given = frame.f_locals.get(_AS_COMPLETED[frame.f_code.co_qualname])
             if isinstance(given, Collection):
-                return [each for each in dict.fromkeys(given) if isinstance(each, CoroutineType)]
+                return [argument for argument in dict.fromkeys(given) if isinstance(argument, CoroutineType)]
     return []
 
 

@@ -51,7 +51,9 @@ def former_names(module: str, home: str, only: str = "") -> Callable[[str], obje
     """
 
     def find(name: str) -> object:
-        if name.startswith("__") or (only and name not in only.split()) or not hasattr(import_module(home), name):
+        is_allowed = not only or name in only.split()
+        may_have_moved = is_allowed and not name.startswith("__")
+        if not may_have_moved or not hasattr(import_module(home), name):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return getattr(import_module(home), name)
 

@@ -107,7 +107,7 @@ def report_assignments(cls: Any, drafts: Mapping[int, Any]) -> None:
     """
     assign = cls.__setattr__
     if assign.__name__ == "assign_and_report":
-        return
+        return  # The class or one of its bases is already patched.
 
     def assign_and_report(instance: object, name: str, value: object) -> None:
         assign(instance, name, value)
@@ -140,7 +140,10 @@ def route_executor_calls(loop: Any, submit: Callable[..., Any]) -> None:
 
 
 class PatchedLoop:
-    """Makes ``hooks`` the task factory of an event loop, and gives it the calls of ``LOOP_METHODS``, until ``restore``.
+    """Lets ``hooks`` intercept the tasks, timers, futures and executor calls of an event loop, until ``restore``.
+
+    Jobs need this to record and replay what their code does with asyncio. ``hooks`` becomes the loop's task factory,
+    and its methods replace those in ``LOOP_METHODS``.
 
     ``hooks.run_in_executor`` gets the function that submits the call as an additional first argument.
     """
@@ -149,9 +152,12 @@ class PatchedLoop:
         self._loop = loop
         self._hooks = hooks
         self._factory = loop.get_task_factory()
+
+        # ``route_executor_calls`` may have installed the wrapper already.
         installed = loop.run_in_executor
         self._run_in_executor = installed if isinstance(installed, _RunInExecutor) else _RunInExecutor(installed)
         self._run_in_executor.hooks = hooks
+
         self._replacements = {name: getattr(hooks, name) for name in LOOP_METHODS}
         self._replacements.update(run_in_executor=self._run_in_executor, zmesh_hooks=hooks)
         # The loop's methods are overridden through its ``__dict__``. If the loop has none, they stay unchanged.

@@ -57,7 +57,7 @@ def format_traceback(error: BaseException) -> str:
     """Format an exception as Python does, with causes, notes and the members of groups, but without hidden frames."""
     try:
         summary = TracebackException.from_exception(error, lookup_lines=False, compact=True)
-        for part, exception in _parts(summary, error):
+        for part, exception in _related_exceptions(summary, error):
             part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(_HIDDEN_PATHS)]
             part.stack += _summary_of(vars(exception).get(INNER_FRAMES, ()))
         # One huge message must not push out the frames.
@@ -67,7 +67,9 @@ def format_traceback(error: BaseException) -> str:
     return truncate(text.rstrip("\n"), MAX_TRACEBACK_BYTES)
 
 
-def _parts(summary: TracebackException, error: BaseException) -> Iterator[tuple[TracebackException, BaseException]]:
+def _related_exceptions(
+    summary: TracebackException, error: BaseException
+) -> Iterator[tuple[TracebackException, BaseException]]:
     """Yield an exception and all that are chained to it or grouped in it, each together with its summary."""
     pending: list[tuple[TracebackException | None, BaseException | None]] = [(summary, error)]
     while pending:
@@ -98,14 +100,23 @@ def add_stacks(error: BaseException, stacks: Iterable[list[SourceLine]]) -> None
 
 
 def task_stack(task: asyncio.Task[Any]) -> Frames:
-    """Where a task is suspended. ``Task.get_stack`` has only the outermost frame."""
+    """Return the stack of a suspended task, by following its chain of awaits.
+
+    ``Task.get_stack`` has only the outermost frame. This function also follows ``asyncio.wait_for`` into its task, and
+    ``asyncio.to_thread`` into its thread.
+    """
     frames: Frames = []
     awaited: Any = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None and (frame, frame.f_lineno) not in frames:
+    while True:
+        frame = getattr(awaited, "cr_frame", None)
+        # A frame that appears twice means that tasks wait for each other in a cycle.
+        if frame is None or (frame, frame.f_lineno) in frames:
+            break
         frames.append((frame, frame.f_lineno))
         inner = argument_of_wait_for(frame)
         awaited = inner.get_coro() if isinstance(inner, asyncio.Task) else awaited.cr_await
-        if (work := call_of_to_thread(frame)) is not None:
+        work = call_of_to_thread(frame)
+        if work is not None:
             frames += _executor_stack(work)
     return frames
 
@@ -118,7 +129,7 @@ def _executor_stack(work: Any) -> Frames:
 
 
 def call_stacks(is_wanted: Callable[[object], bool]) -> Iterator[Frames]:
-    """The stacks of the threads of pools and executors that run a wanted call."""
+    """Yield the stack of each pool thread that is running a call for which ``is_wanted`` is true."""
     for innermost in sys._current_frames().values():
         frames = list(walk_stack(innermost))
         calls = (frame.f_locals.get("call") for frame, _ in frames if frame.f_code.co_qualname in _CALL_RUNNERS)
@@ -127,7 +138,9 @@ def call_stacks(is_wanted: Callable[[object], bool]) -> Iterator[Frames]:
 
 
 def frame_stack(innermost: FrameType | None) -> list[SourceLine]:
-    return _from_user_code(source_lines(reversed(list(walk_stack(innermost)))))
+    """Return the stack that ends in this frame, beginning with the user's outermost frame."""
+    innermost_first = list(walk_stack(innermost))
+    return _from_user_code(source_lines(reversed(innermost_first)))
 
 
 def format_stack(stack: Iterable[SourceLine]) -> str:
@@ -148,6 +161,7 @@ def _from_user_code(stack: Iterable[SourceLine]) -> list[SourceLine]:
 
 
 def source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:
+    """Convert frames into serializable source lines, without the hidden frames."""
     shown = ((frame, number) for frame, number in frames if not frame.f_code.co_filename.startswith(_HIDDEN_PATHS))
     return [
         (frame.filename.encode(errors="replace").decode(), frame.lineno or 0, frame.name, frame.line or "")

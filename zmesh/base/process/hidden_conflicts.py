@@ -32,7 +32,8 @@ def has_hidden_conflict(host: str, port: int) -> bool:
 
 def create_listener(address: tuple[Any, ...], family: int, backlog: int, is_dual_stack: bool = False) -> socket.socket:
     """Like ``socket.create_server``, but a port that is in use raises ``EADDRINUSE`` on every system."""
-    if has_hidden_conflict("*" if is_dual_stack else address[0], address[1]):
+    host, port, *_ = address
+    if has_hidden_conflict("*" if is_dual_stack else host, port):
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
     return listen_exclusively(address, family, backlog, is_dual_stack)
 
@@ -80,10 +81,15 @@ class _Reading(NamedTuple):
 
 
 class IgnoredPeers:
-    """Watches a ROUTER's TCP connections, by file descriptor, until each delivers its first message."""
+    """Finds the peers that a ROUTER socket ignores because their routing id is taken.
+
+    The socket's owner reports each TCP connection by its file descriptor: ``accepted`` when it opens, ``heard`` when it
+    delivers a message, and ``closed`` when it ends. It calls ``find`` regularly.
+    """
 
     def __init__(self, *, uses_curve: bool) -> None:
         self._surplus_bytes = CURVE_SURPLUS_BYTES if uses_curve else 0
+        # This stays 0 until a peer has chosen its own routing id. The ids that libzmq assigns never conflict.
         self._longest_id_bytes = 0
         # These connections have delivered no message yet. The value is None until more than a handshake has arrived.
         self._unheard: dict[int, _Reading | None] = {}
@@ -101,13 +107,17 @@ class IgnoredPeers:
 
     def find(self, now: float, counters_of: Callable[[int], TcpCounters | None]) -> list[int]:
         """The connections that seem to be ignored. This reads no counters until a peer has chosen an id."""
+        if not self._longest_id_bytes:
+            return []
         ignored = []
         handshake_bytes = self._surplus_bytes + self._longest_id_bytes
-        for descriptor, last in self._unheard.items() if self._longest_id_bytes else ():
+        for descriptor, last in self._unheard.items():
             counters = counters_of(descriptor)
             if counters is None or counters.received_bytes - counters.sent_bytes <= handshake_bytes:
+                # As far as is known, the peer has sent only its handshake.
                 self._unheard[descriptor] = None
             elif last is None or counters.received_bytes - last.received_bytes >= IDLE_BYTES:
+                # A message may still be arriving, so restart the wait.
                 self._unheard[descriptor] = _Reading(now, counters.received_bytes)
             elif now - last.at >= IDLE_S:
                 ignored.append(descriptor)

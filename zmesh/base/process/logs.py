@@ -29,7 +29,11 @@ def escape_logs() -> None:
 
 def from_user_code(trace: TracebackType | None) -> TracebackType | None:
     """The traceback from its first frame in the user's code on; None if it has no such frame."""
-    while trace is not None and str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLERS:
+    while trace is not None:
+        module = str(trace.tb_frame.f_globals.get("__name__"))
+        package, _, _ = module.partition(".")
+        if package not in _CALLERS:
+            break
         trace = trace.tb_next
     return trace
 

@@ -21,12 +21,12 @@ MAX_TIME_SHARE: Final = 0.001
 @contextmanager
 def rare_collections(new_objects: int) -> Iterator[None]:
     """Within the block, collect garbage only after the number of objects has grown by at least ``new_objects``."""
-    before = gc.get_threshold()
-    gc.set_threshold(max(before[0], new_objects), *before[1:])
+    youngest, middle, oldest = gc.get_threshold()
+    gc.set_threshold(max(youngest, new_objects), middle, oldest)
     try:
         yield
     finally:
-        gc.set_threshold(*before)
+        gc.set_threshold(youngest, middle, oldest)
 
 
 def keep_freed_memory() -> None:

@@ -60,7 +60,11 @@ async def race(*works: Awaitable[object]) -> None:
 
 
 class QueryTurns:
-    """Paces queries to many nodes, so that their connections are not opened faster than ``NodeRpc`` closes them."""
+    """Limits how many nodes are queried at a time.
+
+    Each query needs a connection. ``NodeRpc`` keeps only a limited number of them, and closes an old one to make room
+    for a new one. Without pacing, queries would open connections faster than the old ones close.
+    """
 
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(QUERY_SLOTS)
@@ -92,11 +96,13 @@ async def query_each(
     async def in_turn(number: int, node: T) -> R:
         nonlocal silent_in_a_row
         async with turns.turn():
-            if silent_in_a_row >= MAX_QUERIED and number % SAMPLED_WHILE_SILENT:
+            is_in_sample = number % SAMPLED_WHILE_SILENT == 0
+            if silent_in_a_row >= MAX_QUERIED and not is_in_sample:
                 return skip(node)
             began = clock()
             result = await query(node)
-            silent_in_a_row = silent_in_a_row + 1 if clock() - began >= timeout_s - TIMER_RESOLUTION_S else 0
+            has_timed_out = clock() - began >= timeout_s - TIMER_RESOLUTION_S
+            silent_in_a_row = silent_in_a_row + 1 if has_timed_out else 0
             return result
 
     return await asyncio.gather(*starmap(in_turn, enumerate(nodes)))
@@ -162,7 +168,8 @@ class Tasks:
         reason = (
             f"the background task '{name}' failed with {error!r}{outcome}; please report this bug, and include the log"
         )
-        if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason):
+        is_first = self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason)
+        if is_first:
             asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})
 
     async def _supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
@@ -176,11 +183,14 @@ class Tasks:
                 if is_cancelled():
                     raise
                 self.failed(name, error, ", and will be restarted")
-            pause_s = RESTARTS.longer(0.0 if clock() - began > HEALTHY_S else pause_s)
+            if clock() - began > HEALTHY_S:
+                pause_s = 0.0
+            pause_s = RESTARTS.longer(pause_s)
             await asyncio.sleep(pause_s)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         del self._running[task]
+        # A ``CancelledError`` is a failure too, unless this task itself was asked to cancel.
         if task.cancelled() and task.cancelling():
             return
         try:

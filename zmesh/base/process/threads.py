@@ -34,7 +34,10 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
     # A pool that fails to start a thread raises, but has already queued the work. ``claim`` ensures that the work runs
     # only once: in the pool, or in the fallback below.
     def once() -> Any:
-        return context.run(work, *args, **kwargs) if claim.acquire(blocking=False) else None
+        is_first = claim.acquire(blocking=False)
+        if not is_first:
+            return None
+        return context.run(work, *args, **kwargs)
 
     result: asyncio.Future[T]
     try:
@@ -57,6 +60,7 @@ def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
 
 
 def _fulfil(result: Future[T], work: Callable[[], T]) -> None:
+    """Run ``work`` unless the future was cancelled, and store its result or exception in the future."""
     if result.set_running_or_notify_cancel():
         try:
             result.set_result(work())
@@ -74,14 +78,19 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
     calls: deque[Callable[[], None]] = deque()
     slots = threading.Semaphore(POOL_THREADS)
 
-    def work() -> None:
+    def run_queued_calls() -> None:
+        """Run calls until none is left. Each thread of the pool does this, and holds one of the slots meanwhile."""
         while True:
             with contextlib.suppress(IndexError):  # no call is left
                 while True:
-                    calls.popleft()()
+                    call = calls.popleft()
+                    call()
             slots.release()
             # A call may have been queued just before the release, when ``submit`` found no free slot.
-            if not (calls and slots.acquire(blocking=False)):
+            if not calls:
+                return
+            has_slot = slots.acquire(blocking=False)
+            if not has_slot:
                 return
 
     class DaemonPool(ThreadPoolExecutor):
@@ -89,14 +98,17 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
             result: Future[T] = Future()
             calls.append(lambda: _fulfil(result, lambda: fn(*args, **kwargs)))
             if slots.acquire(blocking=False):
-                start_thread(work)
+                start_thread(run_queued_calls)
             return result
 
     loop.set_default_executor(DaemonPool())
 
 
 async def look_up(host: str, port: int | None, **options: int) -> Sequence[tuple[Any, ...]]:
-    """The loop's ``getaddrinfo``, which in asyncio needs the pool. Raises ``OSError``, ``UnicodeError``."""
+    """Resolve a host like ``loop.getaddrinfo``, even if the thread pool is closed.
+
+    Raises ``OSError`` or ``UnicodeError``.
+    """
     try:
         return await asyncio.get_running_loop().getaddrinfo(host, port, **options)
     except RuntimeError:

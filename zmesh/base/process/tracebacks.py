@@ -12,7 +12,10 @@ from typing import Final
 OMISSION: Final = "\n[... truncated ...]\n"
 # ``own_lines`` removes the frames of these modules, which do not belong to the user's program.
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
+# Paths of the standard library begin with one of these. The first is the directory that contains ``contextlib``.
 _STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
+# Paths of zmesh, pyzmq and uvloop contain one of these. The first is zmesh's own directory, and "-packages" matches
+# both site-packages and dist-packages.
 _OWN_FILES: Final = (
     __file__.rpartition("base")[0],
     f"-packages{os.sep}zmq{os.sep}",
@@ -39,7 +42,7 @@ def calling_frame(frame: FrameType | None) -> FrameType | None:
 
 
 def own_lines(trace: TracebackType | None) -> TracebackType | None:
-    """Remove the frames of libraries: the line that called zmesh says more than the lines inside zmesh."""
+    """Return the traceback with only the user's frames. The line that called zmesh says more than those inside it."""
     own = []
     while trace is not None:
         if not trace.tb_frame.f_globals.get("__name__", "").startswith(LIBRARIES):

@@ -56,12 +56,12 @@ def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
     if library.getifaddrs(ctypes.byref(first)):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     try:
-        at = first.value
-        while at:
-            entry = _InterfaceEntry.from_address(at)
+        pointer = first.value
+        while pointer:
+            entry = _InterfaceEntry.from_address(pointer)
             if entry.address:
                 yield family_of(ctypes.string_at(entry.address, 2)), entry
-            at = entry.next
+            pointer = entry.next
     finally:
         library.freeifaddrs(first)
 
@@ -71,6 +71,7 @@ def family_of(beginning: bytes) -> int:
 
     On Linux, the family takes both bytes. On macOS, the first byte is a length, and the second is the family.
     """
+    # Each family fits into one byte, so the second byte is zero on a little-endian Linux.
     return beginning[1] or beginning[0]
 
 
@@ -94,7 +95,9 @@ def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
         return adapter_addresses(are_connected=are_connected)
     found: dict[str, list[str]] = {}
     for family, entry in _entries():
-        if family in ADDRESS_SPANS and (entry.flags & RUNNING or not are_connected):
+        if are_connected and not entry.flags & RUNNING:
+            continue
+        if family in ADDRESS_SPANS:
             offset, length = ADDRESS_SPANS[family]
             host = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
             name = os.fsdecode(entry.name)

@@ -164,7 +164,7 @@ _MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
 
 
 def tcp_counters(connection: Any) -> TcpCounters | None:
-    """None if this is no TCP socket, or if the system does not provide the counters."""
+    """Read the kernel's counters of a TCP socket. Returns None for other sockets, or if the system has none."""
     with suppress(OSError, struct.error):
         if hasattr(socket, "TCP_CONNECTION_INFO"):
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONNECTION_INFO, 256)
@@ -175,7 +175,8 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             retransmits, probes, segments, *silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info)
             unanswered_s = min(silent_ms) / 1000 if retransmits + probes >= _UNANSWERED_ATTEMPTS else 0.0
             has_unacknowledged = unsent > 0 or segments > 0
-            return TcpCounters(received, acknowledged, unsent > 0 or segments > 1, unanswered_s, has_unacknowledged)
+            has_send_queue = unsent > 0 or segments > 1
+            return TcpCounters(received, acknowledged, has_send_queue, unanswered_s, has_unacknowledged)
     return None
 
 
@@ -229,7 +230,7 @@ class PeerProcess(NamedTuple):
 
     @classmethod
     def of(cls, connection: Any) -> PeerProcess:
-        """``connection`` is a socket, or asyncio's wrapper of one.
+        """Identify the peer of ``connection``, which is a socket or asyncio's wrapper of one.
 
         If the system cannot identify peers, this user is assumed. That is safe, because ``socket_path`` then allows
         sockets only in directories that no other user can reach.
@@ -237,18 +238,19 @@ class PeerProcess(NamedTuple):
         if hasattr(socket, "SO_PEERCRED"):
             pid, uid, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
             return cls(pid, uid)
-        if (ask := c_function("getpeereid")) is None:
-            return cls(0, os.geteuid())
+        getpeereid = c_function("getpeereid")
+        if getpeereid is None:
+            return cls(pid=0, uid=os.geteuid())
         import ctypes
 
         user = ctypes.c_uint32()
         group = ctypes.c_uint32()
-        if ask(connection.fileno(), ctypes.byref(user), ctypes.byref(group)):
-            return cls(0, -1)  # it is not connected
+        if getpeereid(connection.fileno(), ctypes.byref(user), ctypes.byref(group)):
+            return cls(pid=0, uid=-1)  # The socket is not connected.
         try:
             return cls(connection.getsockopt(_MACOS_SOL_LOCAL, _MACOS_LOCAL_PEERPID), user.value)
         except OSError:  # it has disconnected already
-            return cls(0, user.value)
+            return cls(pid=0, uid=user.value)
 
     @property
     def is_ours(self) -> bool:
@@ -261,6 +263,8 @@ def socket_path(path: Path) -> Iterator[str]:
     """A path of the same socket that is short enough to bind or to connect. Raises ``OSError``.
 
     If the system does not say who is at the other end, the directory must keep other users out.
+
+    A path that is too long is reached through a descriptor of its directory, or else through a temporary symbolic link.
     """
     if not hasattr(socket, "SO_PEERCRED") and c_function("getpeereid") is None:
         status = path.parent.stat()
@@ -468,7 +472,8 @@ def open_memory_file() -> int:
 
     Raises ``OSError``, also if the system has no such files.
     """
-    if (create := c_function("memfd_create")) is None:
+    create = c_function("memfd_create")
+    if create is None:
         raise OSError(errno.ENOSYS, "the C library has no memfd_create")
     descriptor = int(create(b"zmesh", _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
     if descriptor < 0:
@@ -528,7 +533,8 @@ def run_queue_waits() -> tuple[float, int]:
 
 def trim_heap() -> None:
     """Return the free pages of the heap to the system. Only glibc needs to be asked."""
-    if (trim := c_function("malloc_trim")) is not None:
+    trim = c_function("malloc_trim")
+    if trim is not None:
         trim(0)
 
 
@@ -562,7 +568,8 @@ def sync_path(path: Path) -> None:
 
 def disk_space(directory: Path) -> DiskSpace:
     disk = os.statvfs(directory)
-    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    # Root may also use the file system's reserved blocks.
+    free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
     return DiskSpace(disk.f_blocks * disk.f_frsize, free_blocks * disk.f_frsize)
 
 
@@ -615,19 +622,38 @@ class _ProcessState(NamedTuple):
     parent: int | None = None  # None for a zombie, and without ``/proc``
 
 
+# These are positions in the result of ``_stat_fields``. proc(5) describes the fields.
+_STAT_STATE: Final = 0
+_STAT_PARENT: Final = 1
+_STAT_FLAGS: Final = 6
+_STAT_USER_AND_SYSTEM_TICKS: Final = slice(11, 13)
+_STAT_START_TICKS: Final = 19
+
+
+def _stat_fields(directory: Path) -> list[bytes]:
+    """Read the ``stat`` file of a process or thread. Returns the fields after its name, which may contain spaces."""
+    _, _, after_name = (directory / "stat").read_bytes().rpartition(b")")
+    return after_name.split()
+
+
 def _state_of(pid: int) -> _ProcessState | None:
+    """Read a process's state from ``/proc``, or else from macOS. Returns None if neither knows the process."""
     with suppress(OSError, ValueError, IndexError):
         directory = PROC / ("self" if pid == os.getpid() else str(pid))
-        # Take the fields after the program's name, which may contain spaces.
-        fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()
-        parent = None if fields[0] == b"Z" else int(fields[1])
-        return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG), parent)
-    if (ask := c_function("proc_pidinfo")) is None:
+        fields = _stat_fields(directory)
+        is_zombie = fields[_STAT_STATE] == b"Z"
+        return _ProcessState(
+            is_stopped=fields[_STAT_STATE] == b"T",
+            is_forked=bool(int(fields[_STAT_FLAGS]) & _FORKED_FLAG),
+            parent=None if is_zombie else int(fields[_STAT_PARENT]),
+        )
+    proc_pidinfo = c_function("proc_pidinfo")
+    if proc_pidinfo is None:
         return None
     import ctypes
 
     answer = ctypes.create_string_buffer(_MACOS_STATUS_AND_FLAGS.size)
-    if ask(pid, _MACOS_SHORT_INFO, ctypes.c_uint64(0), answer, len(answer)) != len(answer):
+    if proc_pidinfo(pid, _MACOS_SHORT_INFO, ctypes.c_uint64(0), answer, len(answer)) != len(answer):
         return None
     status, flags = _MACOS_STATUS_AND_FLAGS.unpack(answer.raw)
     return _ProcessState(status == _MACOS_STOPPED, not flags & _MACOS_HAS_EXECUTED)
@@ -656,7 +682,8 @@ def is_process_stopped(pid: int) -> bool:
 def is_process_out_of_files(pid: int) -> bool:
     """Whether a process of this user has used up nearly all its descriptors. False if the system does not tell."""
     with suppress(OSError, ValueError, IndexError):
-        limit = int((PROC / f"{pid}/limits").read_text().partition("Max open files")[2].split()[0])
+        _, _, after_label = (PROC / f"{pid}/limits").read_text().partition("Max open files")
+        limit = int(after_label.split()[0])
         return len(os.listdir(PROC / f"{pid}/fd")) >= limit - _FILES_FOR_A_COMMAND
     return False
 
@@ -673,19 +700,25 @@ def process_parents() -> dict[int, int]:
 def process_age_s(pid: int) -> float:
     """For how long a process has run at least. Zero if the system does not tell."""
     with suppress(OSError):
-        start_ticks = int((PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-        return clock_with_sleep()() - (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
+        start_ticks = int(_stat_fields(PROC / str(pid))[_STAT_START_TICKS])
+        seconds_since_boot = clock_with_sleep()
+        return seconds_since_boot() - (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
     return 0.0
 
 
 def adopt_orphans() -> None:
     """Become the parent of orphaned descendants, if the system allows it. The caller must then reap them."""
-    if (prctl := c_function("prctl")) is not None:
+    prctl = c_function("prctl")
+    if prctl is not None:
         prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def mark_descendants() -> int | None:
-    """Set an unused resource limit, which all descendants inherit, to a random number. Returns that, if it can."""
+    """Mark this process and its future descendants, so that ``signal_marked`` can find them.
+
+    The mark is a random value of an unused resource limit, which children inherit. Returns the mark, or None if the
+    system does not support this.
+    """
     mark = sys.maxsize - int.from_bytes(os.urandom(8)) % (sys.maxsize // 2)
     with suppress(AttributeError, OSError, ValueError):
         resource.prlimit(0, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
@@ -730,7 +763,7 @@ def thread_cpu_ticks(pid: int) -> dict[int, int]:
     ticks = {}
     with suppress(OSError):
         for thread in (PROC / f"{pid}/task").iterdir():
-            ticks[int(thread.name)] = sum(map(int, (thread / "stat").read_bytes().rpartition(b")")[2].split()[11:13]))
+            ticks[int(thread.name)] = sum(map(int, _stat_fields(thread)[_STAT_USER_AND_SYSTEM_TICKS]))
     return ticks
 
 
@@ -738,7 +771,8 @@ def resident_bytes() -> int:
     """The physical memory that this process uses. Without ``/proc``, the most that it has ever used."""
     with suppress(OSError):
         return int((PROC / "self/statm").read_bytes().split()[1]) * resource.getpagesize()
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
 CAN_RAISE_FILE_LIMIT: Final[bool] = True
@@ -823,13 +857,14 @@ def boot_identity() -> bytes:
         namespace = (PROC / "self/ns/net").stat()
         boot = (PROC / "sys/kernel/random/boot_id").read_bytes().strip()
         return b"%s %d %d" % (boot, namespace.st_dev, namespace.st_ino)
-    if (ask := c_function("sysctlbyname")) is None:
+    sysctlbyname = c_function("sysctlbyname")
+    if sysctlbyname is None:
         return b""
     import ctypes
 
     answer = ctypes.create_string_buffer(_UUID_BYTES)
     size = ctypes.c_size_t(_UUID_BYTES)
-    has_failed = ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0))
+    has_failed = sysctlbyname(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0))
     return b"" if has_failed else answer.value
 
 
@@ -861,7 +896,7 @@ DISCOVERY_ADVICE: Final = (
 # A write to standard output fails with one of these errors if its pipe or terminal is gone.
 READER_GONE_ERRORS: Final = (errno.EPIPE, errno.EIO)
 
-_changed: dict[int, list[Any]] = {}  # This maps the descriptor of each changed terminal to its original mode.
+_original_modes: dict[int, list[Any]] = {}  # This maps the descriptor of each changed terminal to its original mode.
 
 
 def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
@@ -938,7 +973,7 @@ def _serve_request(descriptor: int, wake: int, requests: socket.socket) -> None:
         return
     with socket.socket(fileno=descriptors[0]) as reader, suppress(OSError, termios.error):
         mode = termios.tcgetattr(descriptor)
-        termios.tcsetattr(descriptor, termios.TCSANOW, _changed.get(descriptor, mode))
+        termios.tcsetattr(descriptor, termios.TCSANOW, _original_modes.get(descriptor, mode))
         try:
             is_typed = wait_for_input((descriptor, wake, reader.fileno())) == [descriptor]
             line = os.read(descriptor, INPUT_READ_BYTES) if is_typed else b""
@@ -953,7 +988,7 @@ def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
     import termios
     import tty
 
-    _changed[descriptor] = termios.tcgetattr(descriptor)
+    _original_modes[descriptor] = termios.tcgetattr(descriptor)
 
     def enter() -> None:
         if _in_foreground(descriptor):
@@ -975,10 +1010,10 @@ def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
 
 def restore_terminals() -> None:
     """Restore the original modes of all terminals. Also called before an exit that runs no ``finally``."""
-    while _changed:
+    while _original_modes:
         import termios
 
-        descriptor, attributes = _changed.popitem()
+        descriptor, attributes = _original_modes.popitem()
         if _in_foreground(descriptor):
             with suppress(termios.error):  # it hung up, so there is nothing to restore
                 termios.tcsetattr(descriptor, termios.TCSADRAIN, attributes)

@@ -1,6 +1,11 @@
 """The control plane of a simulated node: the real membership protocol, with simulated handshakes and signatures.
 
-As under CURVE, a message for one node is not read by another that happens to be at its address.
+The control plane finds out which nodes are members of the mesh, and which have failed. ``ControlProcess`` feeds the
+``Membership`` state machine with messages and timeouts, and carries out its effects on the simulated network.
+``SimulatedControl`` is the interface through which the rest of the node uses that process.
+
+Two nodes first exchange a ``SimulatedHandshake`` with their addresses and their *rulings*, the signed decisions of the
+certificate authority. After that, they send each other a ``ControlFrame`` for each membership message.
 """
 
 from __future__ import annotations
@@ -66,7 +71,7 @@ def make_record(node_id: str, incarnation: int, address: str, version: int = 1) 
 
 
 class ControlFrame(Struct, frozen=True):
-    """A control message for the node of that name, which may have moved."""
+    """An encoded membership message for ``node_id``. As with CURVE, no other node at its address can read it."""
 
     node_id: str
     data: bytes
@@ -153,9 +158,9 @@ class ControlProcess(MachineProcess):
         self.node_id = host.identity
         self.rulings = rulings
         record = make_record(self.node_id, incarnation, host.address)
-        first = host.world.machine(host.name)[0]
-        if first is not host:
-            record = replace(record, machine=first.address)
+        first_on_machine = host.world.machine(host.name)[0]
+        if first_on_machine is not host:
+            record = replace(record, machine=first_on_machine.address)
         self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
@@ -182,6 +187,7 @@ class ControlProcess(MachineProcess):
         self._waiting: dict[str, dict[str, ControlFrame]] = {}
 
     def view(self) -> Iterable[str]:
+        """Return the ids of the members that this node knows."""
         return self.machine.view.members
 
     def awaited(self) -> set[str]:
@@ -190,9 +196,9 @@ class ControlProcess(MachineProcess):
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: Any) -> None:
-        """A control message, or a part of a handshake."""
+        """Handle a handshake or a membership message. A message for another node is ignored."""
         if isinstance(message, SimulatedHandshake):
-            self._meet(now, message)
+            self._receive_handshake(now, message)
         elif message.node_id == self.node_id:
             self.received += 1
             self.heard_ms[sender] = self.host.wall_ms
@@ -234,18 +240,19 @@ class ControlProcess(MachineProcess):
 
     def refresh_rulings(self) -> None:
         """Announce the rulings that were signed here."""
-        self._ruled(self.rulings.refresh())
+        self._announce_rulings(self.rulings.refresh())
 
-    def _ruled(self, new_rulings: tuple[bytes, ...]) -> None:
+    def _announce_rulings(self, new_rulings: tuple[bytes, ...]) -> None:
         if new_rulings:
             self.perform_all(self.machine.ruled(self.host.now, new_rulings))
 
     def _handshake(self, *, wants_answer: bool) -> SimulatedHandshake:
         return SimulatedHandshake(self.machine.own.contact, wants_answer, self.rulings.data())
 
-    def _meet(self, now: float, handshake: SimulatedHandshake) -> None:
+    def _receive_handshake(self, now: float, handshake: SimulatedHandshake) -> None:
         contact = handshake.contact
         refusal = self.machine.refuses(contact)
+        # "" accepts the contact. "self" means that this node has dialled itself, which is no incident.
         if refusal not in ("", "self"):
             reason = f"a second node named {contact.node_id}"
             self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
@@ -254,7 +261,7 @@ class ControlProcess(MachineProcess):
         if handshake.wants_answer:
             self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
         # Rulings are applied before anything else from that node, which they may revoke.
-        self._ruled(self.rulings.merge(handshake.rulings))
+        self._announce_rulings(self.rulings.merge(handshake.rulings))
         self.perform_all(self.machine.meet(now, contact))
 
     # -- effects -------------------------------------------------------------------------------------------------------
@@ -276,9 +283,9 @@ class ControlProcess(MachineProcess):
             case NotifyRecord(alive, record):
                 self._notices.record(alive, record)
             case _:
-                self._perform_seldom(effect)
+                self._perform_rare_effect(effect)
 
-    def _perform_seldom(self, effect: MembershipEffect) -> None:
+    def _perform_rare_effect(self, effect: MembershipEffect) -> None:
         match effect:
             case ReportIncident():
                 self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
@@ -295,15 +302,16 @@ class ControlProcess(MachineProcess):
         frame = ControlFrame(to.node_id, encode_membership(message))
         stream = self._streams.get(address)
         if stream is None:
-            stream = self._streams[address] = Stream(self.host, address, lambda now: self._opened(address))
+            stream = self._streams[address] = Stream(self.host, address, lambda now: self._send_waiting(address))
         if stream.send(frame, len(frame.data)):
             self.sent += 1
             return
         waiting = self._waiting.setdefault(address, {})
-        if type(message).__name__ in waiting or len(waiting) < MAX_WAITING:
-            waiting[type(message).__name__] = frame
+        kind = type(message).__name__
+        if kind in waiting or len(waiting) < MAX_WAITING:
+            waiting[kind] = frame
 
-    def _opened(self, address: str) -> None:
+    def _send_waiting(self, address: str) -> None:
         for frame in self._waiting.pop(address, {}).values():
             if self._streams[address].send(frame, len(frame.data)):
                 self.sent += 1
@@ -413,5 +421,16 @@ class SimulatedControl:
         process = self._process
         met = len(process.addresses.address_of) or len(process.machine.hosts())
         view = process.machine.view
-        seen = len(view), view.digest
-        return ControlStatistics(process.sent, process.received, 0, 0, 0, 0, met, 0, process.incidents.counts(), *seen)
+        return ControlStatistics(
+            frames_sent=process.sent,
+            frames_received=process.received,
+            frames_unsent=0,
+            keys_accepted=0,
+            keys_refused=0,
+            dials_opened=0,
+            introductions=met,
+            enrolments=0,
+            incidents=process.incidents.counts(),
+            members=len(view),
+            view_digest=view.digest,
+        )

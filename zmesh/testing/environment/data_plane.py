@@ -1,7 +1,13 @@
-"""The sockets of a simulated node's data plane: links and topics over simulated streams.
+"""Simulated replacements for the sockets of a node's data plane, which carries the messages of agents.
 
-As with ZeroMQ, a subscription is repeated on each new connection, and a subscriber without a connection misses what
-is published meanwhile.
+A node creates its sockets through ``SimulatedTransports``, which also routes each arriving message to the right one.
+There are two pairs of sockets, and both send over a ``Stream``, the simulator's TCP connection:
+
+- ``SimulatedTransport`` sends the frames of a point-to-point link to the peer's ``SimulatedInbound``.
+- ``SimulatedPublishSocket`` sends published frames to each peer's ``SimulatedSubscription``.
+
+As with ZeroMQ, a subscription is repeated on each new connection, and a subscriber without a connection misses what is
+published meanwhile.
 """
 
 from __future__ import annotations
@@ -43,6 +49,7 @@ class Unsubscribe(Struct, frozen=True):
     topic: bytes
 
 
+# These are all the message types of the data plane.
 CARRIED: Final = (DataFrame, PublishedFrame, Subscribe, Unsubscribe)
 
 
@@ -116,7 +123,7 @@ class SimulatedTransport:
             self._connected()
 
     def notice_break(self) -> None:
-        """Report the end of this connection, if it was the one that has closed."""
+        """Call ``disconnected`` if the connection was reported as open, and has broken since."""
         if self._is_reported and not self.is_connected:
             self._is_reported = False
             self._disconnected()
@@ -142,7 +149,7 @@ class SimulatedInbound:
         Also close it if this node has left the mesh: then nobody listens here.
         """
         if not self.is_reading:
-            self._cut(sender)
+            self._disconnect_sender(sender)
             return
         data, *attachments = frame.parts
         try:
@@ -150,9 +157,9 @@ class SimulatedInbound:
         except ProtocolViolation as violation:
             self._receiver.refuse(sender, violation)
             self._receiver.statistics.connections_cut += 1
-            self._cut(sender)
+            self._disconnect_sender(sender)
 
-    def _cut(self, sender: str) -> None:
+    def _disconnect_sender(self, sender: str) -> None:
         peer = self._host.world.network.at_address.get(sender)
         if peer is not None:
             self._host.world.network.close(peer, self._host)
@@ -184,6 +191,7 @@ class SimulatedPublishSocket:
         self._topics.clear()
 
     def publish(self, data: bytes) -> None:
+        # A published frame begins with its topic, which ends with a zero byte.
         topic = data[: data.find(b"\0") + 1]
         frame = PublishedFrame(data)
         self._host.spend_on_message(len(data))
@@ -309,10 +317,11 @@ class SimulatedTransports:
         """Accept a message of one of the kinds in ``CARRIED``. It waits for its turn if the host's CPU is limited."""
         if not self._unread:
             if not self._host.message_cost_s:
-                self._loop.call_soon(self._take, sender, message)
+                self._loop.call_soon(self._dispatch, sender, message)
                 return
             self._host.after(0.0, self._read_next)
-        self._unread.setdefault((sender, isinstance(message, DataFrame)), deque()).append(message)
+        is_link = isinstance(message, DataFrame)
+        self._unread.setdefault((sender, is_link), deque()).append(message)
 
     def _read_next(self) -> None:
         """Read one message. Connections take turns as in ZeroMQ, and timers and the control plane run in between."""
@@ -323,11 +332,11 @@ class SimulatedTransports:
             self._unread[connection] = waiting
         self._host.spend_on_message(_size_of(message))
         sender, _ = connection
-        self._loop.call_soon(self._take, sender, message)
+        self._loop.call_soon(self._dispatch, sender, message)
         if self._unread:
             self._host.after(self._host.busy_s, self._read_next)
 
-    def _take(self, sender: str, message: object) -> None:
+    def _dispatch(self, sender: str, message: object) -> None:
         if isinstance(message, DataFrame) and self._inbound is not None:
             self._inbound.take(sender, message)
         elif isinstance(message, PublishedFrame):

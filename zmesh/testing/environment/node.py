@@ -106,6 +106,7 @@ class SimulatedHome:
         _VOTERS[self._host.disk] = voters
 
     def strong_founder(self) -> tuple[bytes, str]:
+        """Return the id of the Raft group, and the name of the node that creates the group."""
         return bytes.fromhex(self.identity.mesh_id), self._founder
 
     def idle_journals(self) -> Mapping[str, Path]:
@@ -144,6 +145,7 @@ class SimulatedHome:
         issuers: Callable[[], Sequence[CertificateIssuer]],
         timers: Timers,
     ) -> None:
+        """Wait until cancelled, because a simulated node has no certificate to renew."""
         await asyncio.get_running_loop().create_future()
 
     @property
@@ -190,6 +192,7 @@ class SimulatedDiscovery:
             known = self._control.view()
             discovered = self._host.world.hosts if self._everybody else ()
             for name in dict.fromkeys((*self._seeds, *discovered)):
+                # ``Simulation.start`` gives a host named "desk/2" the address "desk.2".
                 address = name.replace("/", ".")
                 if address != self._host.address and name not in known:
                     self._control.dial((address,))
@@ -213,7 +216,7 @@ class SimulatedBroadcastSigner:
 
 
 class OpenSimulatedEnvironment:
-    """The ``OpenEnvironment`` of a simulated node."""
+    """The ``OpenEnvironment`` of a simulated node: its control plane and its sockets, from joining to leaving."""
 
     def __init__(
         self,
@@ -313,7 +316,7 @@ class SimulatedPlanes:
     # -- for the process -----------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: Any) -> bool:
-        """Take in a message of a network. Returns False for a message that is for the program."""
+        """Pass a message to the data plane or the control plane. Returns False if it belongs to neither."""
         opened = self._open
         if isinstance(message, CARRIED):
             if opened is not None and opened.is_open:

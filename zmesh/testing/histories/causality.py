@@ -36,11 +36,11 @@ from zmesh.testing.histories.operations import (
 
 @exported_from("zmesh.testing.histories")
 def check_causality(operations: Iterable[Operation], *, converges: bool = True) -> Verdict:
-    """Whether nobody sees an effect without its cause.
+    """Check that a history is causally consistent: no client sees an effect without its cause.
 
-    It takes ``Put``, ``Get`` and ``Delete`` of unique values, ``Send`` and ``Receive`` of unique messages. Each
-    client's operations come one after the other. With ``converges``, all clients must see concurrent writes in the same
-    order, as in a store where the last writer wins.
+    The calls may be ``Put``, ``Get``, ``Delete``, ``Send`` and ``Receive``. All written values and sent messages must
+    be unique, and one client's operations must not overlap. With ``converges``, all clients must also see concurrent
+    writes in the same order, as in a store where the last writer wins.
     """
     causes = CausalGraph(operations)
     if causes.unexplained is not None:
@@ -67,7 +67,7 @@ def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
     source = causes.source_of(read)
     key = causes.operations[read].call.key
     if source is None:
-        return _check_nothing(causes, read, key)
+        return _check_empty_read(causes, read, key)
     for write in causes.known_writes(read, key):
         if write != source and causes.is_before(source, write):
             path = [*causes.path(source, write), *causes.path(write, read)]
@@ -79,7 +79,7 @@ def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
     return None
 
 
-def _check_nothing(causes: CausalGraph, read: int, key: Any) -> Verdict | None:
+def _check_empty_read(causes: CausalGraph, read: int, key: Any) -> Verdict | None:
     """A violation if the read found nothing, though it must have seen a write and no deletion explains it."""
     known = causes.known_writes(read, key)
     puts = [write for write in known if isinstance(causes.operations[write].call, Put)]
@@ -157,8 +157,9 @@ class CausalGraph:
         """The last write of this key on each timeline that is a cause of ``reader``."""
         clock = self._clocks[reader]
         known = []
-        for line, writes in self._writes.get(key, {}).items():
-            count = bisect_right(writes, clock.get(line, -1), key=self._positions.__getitem__)
+        for timeline, writes in self._writes.get(key, {}).items():
+            last_seen_position = clock.get(timeline, -1)
+            count = bisect_right(writes, last_seen_position, key=self._positions.__getitem__)
             if count and writes[count - 1] != reader:
                 known.append(writes[count - 1])
         return known
@@ -172,7 +173,8 @@ class CausalGraph:
         return self.graph.path(one, other, ("cause",)) or []
 
     def _assign_timelines(self) -> None:
-        lines: dict[str, int] = {}
+        """Put each operation on a timeline, link it to its client's previous operation, and index the writes."""
+        timeline_by_client: dict[str, int] = {}
         latest: dict[str, int] = {}
         for number, operation in enumerate(self.operations):
             client = operation.client
@@ -184,27 +186,24 @@ class CausalGraph:
                 self._timelines.append(-1 - number)
                 self._positions.append(0)
             else:
-                self._timelines.append(lines.setdefault(client, len(lines)))
+                self._timelines.append(timeline_by_client.setdefault(client, len(timeline_by_client)))
                 self._positions.append(number)
                 latest[client] = number
             if not isinstance(operation.call, Get | Send | Receive):
                 self._writes.setdefault(operation.call.key, {}).setdefault(self._timelines[number], []).append(number)
 
     def _find_sources(self, failed: list[Operation]) -> None:
-        written = {_token(other): n for n, other in enumerate(self.operations) if isinstance(other.call, Put | Send)}
+        """Link each read to its write, and each receive to its send. Sets ``unexplained`` if one has no source."""
+        producers = {
+            _item_produced_by(other): n for n, other in enumerate(self.operations) if isinstance(other.call, Put | Send)
+        }
         for number, operation in enumerate(self.operations):
-            token = _seen(operation)
-            if token is None:
+            item = _item_observed_by(operation)
+            if item is None:
                 continue
-            source = written.get(token)
+            source = producers.get(item)
             if source is None:
-                refused = tuple(
-                    other for other in failed if isinstance(other.call, Put | Send) and _token(other) == token
-                )
-                what = "the result of a failed operation" if refused else "a value that was never written or sent"
-                evidence = (*refused, operation)
-                listing = "\n".join(f"  {other}" for other in evidence)
-                self.unexplained = Verdict(Answer.VIOLATED, f"a client observed {what}:\n{listing}", evidence)
+                self.unexplained = _unexplained_observation(operation, item, failed)
                 return
             self._sources[number] = source
             why = "it received that message" if isinstance(operation.call, Receive) else "it read that write"
@@ -224,29 +223,39 @@ class CausalGraph:
             clock[self._timelines[number]] = self._positions[number]
             for edge in self.graph.edges[number]:
                 later = clocks[edge.target]
-                for line, position in clock.items():
-                    if later.get(line, -1) < position:
-                        later[line] = position
+                for timeline, position in clock.items():
+                    if later.get(timeline, -1) < position:
+                        later[timeline] = position
                 pending_causes[edge.target] -= 1
                 if not pending_causes[edge.target]:
                     ready.append(edge.target)
         return clocks
 
 
+def _unexplained_observation(operation: Operation, item: tuple[Any, ...], failed: list[Operation]) -> Verdict:
+    """Return the violation for an operation that observed ``item``, which no successful operation produced."""
+    failed_producers = [other for other in failed if isinstance(other.call, Put | Send)]
+    refused = [other for other in failed_producers if _item_produced_by(other) == item]
+    what = "the result of a failed operation" if refused else "a value that was never written or sent"
+    evidence = (*refused, operation)
+    listing = "\n".join(f"  {other}" for other in evidence)
+    return Verdict(Answer.VIOLATED, f"a client observed {what}:\n{listing}", evidence)
+
+
 def _is_unanswered_read(operation: Operation) -> bool:
     return operation.result is UNKNOWN and isinstance(operation.call, Get | Receive)
 
 
-def _token(operation: Operation) -> tuple[Any, ...]:
-    """The value or message by which others recognise the operation."""
+def _item_produced_by(operation: Operation) -> tuple[Any, ...]:
+    """Identify the value that a ``Put`` wrote, or the message that a ``Send`` sent."""
     call = operation.call
     if isinstance(call, Put):
         return ("value", call.key, call.value)
     return ("message", call.message)
 
 
-def _seen(operation: Operation) -> tuple[Any, ...] | None:
-    """The value or message of another operation that this one has seen."""
+def _item_observed_by(operation: Operation) -> tuple[Any, ...] | None:
+    """Identify the value or message that an operation observed, in the form of ``_item_produced_by``."""
     call = operation.call
     if isinstance(call, Receive):
         return ("message", call.message)

@@ -30,7 +30,7 @@ class Graph:
             self.edges[source].append(Edge(source, target, kind, why))
 
     def path(self, start: int, end: int, kinds: tuple[str, ...]) -> list[Edge] | None:
-        """The shortest path by edges of these kinds, with at least one edge."""
+        """Return the shortest non-empty path along edges of these kinds, or None. The search is breadth-first."""
         reached: dict[int, Edge] = {}
         waiting = deque([start])
         while waiting:
@@ -43,50 +43,63 @@ class Graph:
         return None
 
     def cycle(self, kinds: tuple[str, ...], once: str | None = None) -> list[Edge] | None:
-        """A short cycle of edges of these kinds, and exactly one of the kind ``once`` if that is given."""
-        if once is not None:
-            inside = self._inside((*kinds, once))
-            edges = [edge for node in inside for edge in self.edges[node] if edge.kind == once][:MAX_STARTS]
-            found = [[edge, *back] for edge in edges if (back := self.path(edge.target, edge.source, kinds))]
-            return min(found, key=len, default=None)
-        inside = self._inside(kinds)
-        if not inside:
-            return None
-        nodes = [self._on_a_cycle(inside, kinds), *list(inside)[:MAX_STARTS]]
-        cycles = [cycle for node in nodes if (cycle := self.path(node, node, kinds)) is not None]
-        return min(cycles, key=len)
+        """Return a short cycle of edges of these kinds, or None if none is found.
 
-    def _inside(self, kinds: tuple[str, ...]) -> dict[int, None]:
+        If ``once`` is given, the cycle must also have exactly one edge of that kind.
+        """
+        if once is not None:
+            return self._cycle_with_one_edge_of(once, kinds)
+        candidates = self._cycle_candidates(kinds)
+        if not candidates:
+            return None
+        # The first start is certain to be on a cycle. The others may be on shorter ones.
+        starts = [self._on_a_cycle(candidates, kinds), *list(candidates)[:MAX_STARTS]]
+        cycles = [self.path(start, start, kinds) for start in starts]
+        found = [cycle for cycle in cycles if cycle is not None]
+        return min(found, key=len)
+
+    def _cycle_with_one_edge_of(self, kind: str, other_kinds: tuple[str, ...]) -> list[Edge] | None:
+        """Return a short cycle that begins with an edge of ``kind``, and returns by edges of ``other_kinds``."""
+        candidates = self._cycle_candidates((*other_kinds, kind))
+        first_edges = [edge for node in candidates for edge in self.edges[node] if edge.kind == kind]
+        cycles = []
+        for edge in first_edges[:MAX_STARTS]:
+            way_back = self.path(edge.target, edge.source, other_kinds)
+            if way_back:
+                cycles.append([edge, *way_back])
+        return min(cycles, key=len, default=None)
+
+    def _cycle_candidates(self, kinds: tuple[str, ...]) -> dict[int, None]:
         """The operations on cycles and on paths between cycles, found by removing all others (Kahn, 1962)."""
         following = [[edge.target for edge in edges if edge.kind in kinds] for edges in self.edges]
         preceding: list[list[int]] = [[] for _ in self.edges]
         for node, targets in enumerate(following):
             for target in targets:
                 preceding[target].append(node)
-        inside = dict.fromkeys(range(len(self.edges)))
+        candidates = dict.fromkeys(range(len(self.edges)))
         # The first pass repeatedly removes operations without predecessors, and the second those without successors.
         for into, out_of in ((preceding, following), (following, preceding)):
             edges_left = [len(nodes) for nodes in into]
-            removable = [node for node in inside if not edges_left[node]]
+            removable = [node for node in candidates if not edges_left[node]]
             while removable:
                 node = removable.pop()
-                inside.pop(node, None)
+                candidates.pop(node, None)
                 for other in out_of[node]:
                     edges_left[other] -= 1
                     if not edges_left[other]:
                         removable.append(other)
-        return inside
+        return candidates
 
-    def _on_a_cycle(self, inside: dict[int, None], kinds: tuple[str, ...]) -> int:
+    def _on_a_cycle(self, candidates: dict[int, None], kinds: tuple[str, ...]) -> int:
         """Return an operation that is on a cycle.
 
-        Each operation in ``inside`` has an edge to another one, so a walk along those edges must visit one twice.
+        Each operation in ``candidates`` has an edge to another one, so a walk along those edges must visit one twice.
         """
-        node = next(iter(inside))
-        passed = dict[int, None]()
-        while node not in passed:
-            passed[node] = None
-            node = next(edge.target for edge in self.edges[node] if edge.kind in kinds and edge.target in inside)
+        node = next(iter(candidates))
+        visited = dict[int, None]()
+        while node not in visited:
+            visited[node] = None
+            node = next(edge.target for edge in self.edges[node] if edge.kind in kinds and edge.target in candidates)
         return node
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct, field
 
@@ -42,74 +42,85 @@ class Isolation(enum.IntEnum):
     STRICT_SERIALIZABLE = 4  # That order also respects real time.
 
 
+class _Anomaly(Struct, frozen=True):
+    """A kind of cycle, and the lowest isolation level that forbids it."""
+
+    name: str
+    forbidden_from: Isolation
+    # The cycle has any number of edges of ``edge_kinds``, and exactly one of ``single_edge_kind`` if that is given.
+    edge_kinds: tuple[str, ...]
+    single_edge_kind: str | None = None
+
+
+_ANOMALIES: Final = (
+    _Anomaly("G0, a cycle of writes", Isolation.READ_COMMITTED, ("ww",)),
+    _Anomaly("G1c, circular information flow", Isolation.READ_COMMITTED, ("ww", "wr")),
+    _Anomaly("G-single, read skew", Isolation.SNAPSHOT, ("ww", "wr"), single_edge_kind="rw"),
+    _Anomaly("G2, an anti-dependency cycle", Isolation.SERIALIZABLE, ("ww", "wr", "rw")),
+)
+
+
 @exported_from("zmesh.testing.histories")
 def check_isolation(operations: Iterable[Operation], level: Isolation = Isolation.SERIALIZABLE) -> Verdict:
-    """Whether transactions look as if one had followed the other. Each call is a ``Transaction``."""
+    """Check that a history satisfies the isolation ``level``. Each call must be a ``Transaction``."""
     transactions = list(operations)
     try:
         keys = versions_of(transactions)
     except Contradiction as contradiction:
-        some = tuple(transactions[number] for number in contradiction.transactions)
-        return Verdict(
-            Answer.VIOLATED, "\n".join([f"{contradiction}:", *(f"  {transaction}" for transaction in some)]), some
-        )
+        evidence = tuple(transactions[number] for number in contradiction.transactions)
+        lines = [f"{contradiction}:", *(f"  {transaction}" for transaction in evidence)]
+        return Verdict(Answer.VIOLATED, "\n".join(lines), evidence)
+
     graph = Graph(len(transactions))
     for key, versions in keys.items():
         _add_edges(graph, f"{key!r}", versions)
-    time: tuple[str, ...] = ()
+    real_time_kinds: tuple[str, ...] = ()
     if level is Isolation.STRICT_SERIALIZABLE:
-        time = ("time",)
-        _add_time(graph, transactions)
-    # Each anomaly has the lowest level that forbids it, the kinds of edges in its cycle, and a kind that occurs once.
-    for name, needed, kinds, once in (
-        ("G0, a cycle of writes", Isolation.READ_COMMITTED, ("ww",), None),
-        ("G1c, circular information flow", Isolation.READ_COMMITTED, ("ww", "wr"), None),
-        ("G-single, read skew", Isolation.SNAPSHOT, ("ww", "wr"), "rw"),
-        ("G2, an anti-dependency cycle", Isolation.SERIALIZABLE, ("ww", "wr", "rw"), None),
-    ):
-        cycle = graph.cycle((*kinds, *time), once) if level >= needed else None
-        if cycle is not None:
-            return _cycle_violation(transactions, name, cycle)
+        real_time_kinds = ("time",)
+        _add_real_time_edges(graph, transactions)
+
+    for anomaly in _ANOMALIES:
+        if level >= anomaly.forbidden_from:
+            cycle = graph.cycle((*anomaly.edge_kinds, *real_time_kinds), anomaly.single_edge_kind)
+            if cycle is not None:
+                return _cycle_violation(transactions, anomaly.name, cycle)
     return Verdict(Answer.HOLDS)
 
 
 def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
     """Add the ww, wr and rw edges of one key. Version 0 is the key's state before any write."""
     order = sorted(versions.writers)
-    following = dict(zip([0, *order], order, strict=False))
-    last = order[-1] if order else 0
+    next_version = dict(zip([0, *order], order, strict=False))
+    last_version = order[-1] if order else 0
+
+    why = f"ww: it overwrote {key}, which the transaction above wrote"
     for before, after in pairwise(order):
-        graph.add(
-            versions.writers[before],
-            versions.writers[after],
-            "ww",
-            f"ww: it overwrote {key}, which the transaction above wrote",
-        )
-    for unread in versions.unread:
-        if last:
-            graph.add(
-                versions.writers[last], unread, "ww", f"ww: it overwrote {key}, which the transaction above wrote"
-            )
+        graph.add(versions.writers[before], versions.writers[after], "ww", why)
+    if last_version:
+        for unread_writer in versions.unread:
+            graph.add(versions.writers[last_version], unread_writer, "ww", why)
+
     for reader, version in versions.readers:
         if version in versions.writers:
             graph.add(versions.writers[version], reader, "wr", f"wr: it read {key}, which the transaction above wrote")
         why = f"rw: it overwrote {key}, which the transaction above read"
-        if version in following:
-            graph.add(reader, versions.writers[following[version]], "rw", why)
-        if version == last:
-            for unread in versions.unread:
-                graph.add(reader, unread, "rw", why)
+        if version in next_version:
+            graph.add(reader, versions.writers[next_version[version]], "rw", why)
+        if version == last_version:
+            for unread_writer in versions.unread:
+                graph.add(reader, unread_writer, "rw", why)
 
 
-def _add_time(graph: Graph, transactions: list[Operation]) -> None:
+def _add_real_time_edges(graph: Graph, transactions: list[Operation]) -> None:
     """Order each transaction after those that had ended when it started, without edges that follow from others."""
     known = [number for number, transaction in enumerate(transactions) if transaction.result not in (FAILED, UNKNOWN)]
+    # Each event is (time, is_end, transaction), so starts sort before the ends at the same time.
     starts = [
-        (transaction.started_at, 0, number)
+        (transaction.started_at, False, number)
         for number, transaction in enumerate(transactions)
         if transaction.result is not FAILED
     ]
-    ends = [(transactions[number].ended_at, 1, number) for number in known]
+    ends = [(transactions[number].ended_at, True, number) for number in known]
     # These transactions have ended, and none of them precedes another that has ended.
     latest: dict[int, None] = {}
     before: dict[int, list[int]] = {}
@@ -155,6 +166,7 @@ class Versions(Struct):
     unread: list[int] = field(default_factory=list)
     # If the key is a list, this is its longest value that was read.
     elements: tuple[Any, ...] = ()
+    # This maps each element of the list to the transaction that appended it.
     appended: dict[Any, int] = field(default_factory=dict)
 
 
@@ -168,17 +180,19 @@ def versions_of(transactions: Sequence[Operation]) -> dict[Hashable, Versions]:
                 versions.appended[step.element] = number
     for number, operation in enumerate(transactions):
         if operation.result not in (FAILED, UNKNOWN):
-            for key, version, is_write in _steps(number, operation, keys):
+            for key, version, is_write in _version_accesses(number, operation, keys):
                 if is_write:
                     keys[key].writers[version] = number
                 else:
                     keys[key].readers.append((number, version))
     for versions in keys.values():
-        _number_elements(versions, transactions)
+        _assign_list_versions(versions, transactions)
     return keys
 
 
-def _steps(number: int, operation: Operation, keys: dict[Hashable, Versions]) -> Iterator[tuple[Hashable, int, bool]]:
+def _version_accesses(
+    number: int, operation: Operation, keys: dict[Hashable, Versions]
+) -> Iterator[tuple[Hashable, int, bool]]:
     """Yield (key, version, is_write) for the versions that a transaction has written or read.
 
     A list's version is its length. The transaction's own writes do not count for its reads, but must be visible to
@@ -202,11 +216,11 @@ def _steps(number: int, operation: Operation, keys: dict[Hashable, Versions]) ->
                 length_before = len(result) - len(own_writes)
                 if list(result[max(length_before, 0) :]) != own_writes:
                     raise Contradiction("internal: a transaction does not see its own writes", number)
-                _compare(keys[step.key], result, number)
+                _record_list_read(keys[step.key], result, number)
                 yield step.key, length_before, False
 
 
-def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None:
+def _record_list_read(versions: Versions, elements: tuple[Any, ...], reader: int) -> None:
     """Check that of two reads of a list, one is a prefix of the other. Remember the longer one."""
     shorter, longer = sorted((versions.elements, elements), key=len)
     if longer[: len(shorter)] != shorter:
@@ -214,21 +228,27 @@ def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None
     versions.elements = longer
 
 
-def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> None:
+def _assign_list_versions(versions: Versions, transactions: Sequence[Operation]) -> None:
     """Record who wrote each element of a list, and check those who have read it."""
     for version, element in enumerate(versions.elements, 1):
         writer = versions.appended.get(element)
+        # One reader of the element is enough as evidence.
         readers = [reader for reader, seen in versions.readers if seen >= version][:1]
         if writer is None:
             raise Contradiction(f"thin air: {element!r} was never written", *readers)
         if transactions[writer].result is FAILED:
             raise Contradiction(f"G1a, aborted read: {element!r} was written by a failed transaction", writer, *readers)
         versions.writers[version] = writer
+
     for reader, seen in versions.readers:
-        if seen and seen + 1 in versions.writers and versions.writers.get(seen) == versions.writers[seen + 1]:
+        if not seen or seen + 1 not in versions.writers:
+            continue
+        # If one transaction wrote both this version and the next, the reader saw only a part of its writes.
+        if versions.writers.get(seen) == versions.writers[seen + 1]:
             raise Contradiction(
                 "G1b, intermediate read: only part of a transaction was visible", versions.writers[seen], reader
             )
+
     read = dict.fromkeys(versions.elements)
     unread = [number for element, number in versions.appended.items() if element not in read]
     versions.unread = [number for number in unread if transactions[number].result not in (FAILED, UNKNOWN)]

@@ -1,4 +1,12 @@
-"""Checks that one sequential order of a history's operations explains all their results, and respects real time."""
+"""Checks that one sequential order of a history's operations explains all their results, and respects real time.
+
+A ``Model`` says how the store behaves when operations run one at a time. The history is split into independent parts,
+usually one per key. For each part, ``OrderSearch`` looks for an order that the model accepts. If there is none,
+``explain`` reduces the part to a small counterexample.
+
+An operation that has returned a result is *required*: it took effect between its start and its end. One whose outcome
+is unknown is *optional*. Failed operations are ignored.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +44,20 @@ SEARCH_LIMIT: Final = 3_000_000
 def check_linearizability(
     operations: Iterable[Operation], model: Model | None = None, *, limit: int = SEARCH_LIMIT
 ) -> Verdict:
-    """Whether each operation looks as if it had happened at one instant between its start and its end.
+    """Check that each operation appears to take effect at one instant between its start and its end.
 
     ``model`` says what the store does; by default it has a value under each key. After ``limit`` steps of the model the
     answer is undecided, unless another part of the history shows a violation.
     """
     model = model or RegisterModel()
     undecided: list[str] = []
-    for part, (must, optional) in _parts(operations, model).items():
-        search = OrderSearch(model, must, optional, limit)
+    for part, (required, optional) in _parts(operations, model).items():
+        search = OrderSearch(model, required, optional, limit)
         found = search.run()
         limit = search.left
         if found is False and search.stuck_at is not None:
-            text, few = explain(model, part, must, optional, search.stuck_at)
-            return Verdict(Answer.VIOLATED, text, few)
+            text, chosen = explain(model, part, required, optional, search.stuck_at)
+            return Verdict(Answer.VIOLATED, text, chosen)
         if found is None:
             undecided.append(f"{part!r}")
             limit = 0
@@ -65,11 +73,11 @@ def _parts(operations: Iterable[Operation], model: Model) -> dict[Hashable, tupl
     parts: dict[Hashable, tuple[list[Operation], list[Operation]]] = {}
     for operation in operations:
         if operation.result is not FAILED:
-            must, optional = parts.setdefault(model.part(operation.call), ([], []))
+            required, optional = parts.setdefault(model.part(operation.call), ([], []))
             if operation.result is UNKNOWN:
                 optional.append(operation)
             else:
-                must.append(operation)
+                required.append(operation)
     return parts
 
 
@@ -95,7 +103,7 @@ class Effect(enum.Enum):
 
 @exported_from("zmesh.testing.histories")
 class Model:
-    """What a store does if its clients come one after the other.
+    """The sequential specification of a store: what it does when operations run one at a time.
 
     Override ``initial`` and ``step``, and the others if you can: they make the search faster.
     """
@@ -114,7 +122,7 @@ class Model:
         return call.key  # type: ignore[no-any-return]  # calls are of any class
 
     def effect(self, operation: Operation) -> Effect:
-        """What the operation does to any state. ``CHANGE`` is always right."""
+        """Classify the operation as a read, a change or an overwrite. ``CHANGE`` is always a safe answer."""
         return Effect.CHANGE
 
 
@@ -242,19 +250,21 @@ class _SearchState(NamedTuple):
     used: int
     state: Any
     # The last operation was optional, and no other has observed its effect yet.
-    is_idle: bool
+    is_unobserved: bool
     order: _Order | None
 
 
 class OrderSearch:
     """Looks for an order that explains all results.
 
-    The operations in ``must`` took effect between their start and their end, those in ``optional`` at any time after
-    their start, or never.
+    Each ``required`` operation took effect between its start and its end. An ``optional`` one took effect at any time
+    after its start, or never. The search walks through the *returns*, the ends of the required operations, in time
+    order. At each return, it tries the ways in which the operations then in progress can extend the order.
     """
 
-    def __init__(self, model: Model, must: Sequence[Operation], optional: Iterable[Operation], limit: int) -> None:
-        """``limit`` is the number of calls of ``model.step``."""
+    def __init__(self, model: Model, required: Sequence[Operation], optional: Iterable[Operation], limit: int) -> None:
+        """Prepare a search that may call ``model.step`` about ``limit`` times."""
+        # This many steps of the model are left.
         self.left = limit
         # No order has got past the return with this index. ``states`` has the states that were possible there.
         self.furthest = -1
@@ -264,26 +274,31 @@ class OrderSearch:
             (operation for operation in optional if model.effect(operation) is not Effect.NONE),
             key=lambda operation: operation.started_at,
         )
+        # Each optional operation that overwrites the state is listed as (index, new state).
         self._overwriting = [
             (number, model.step(model.initial, operation))
             for number, operation in enumerate(self._optional)
             if model.effect(operation) is Effect.OVERWRITE
         ]
-        results = dict.fromkeys(operation.result for operation in must)
+        results = dict.fromkeys(operation.result for operation in required)
         # States that some operation has read are tried last, because they may be needed later.
         self._overwriting.sort(key=lambda change: change[1] in results)
         # This caches the results of ``_changes_of``.
         self._changes: dict[Any, list[tuple[int, Any]]] = {}
-        self._twins = list(self._earlier_twins())
-        self._returns = list(self._schedule(must))
+        self._duplicates = list(self._earlier_duplicates())
+        self._returns = list(self._returns_of(required))
+        # This maps (step, done, state) to each value of ``used`` with which it was reached.
         self._seen: dict[tuple[int, int, Any], list[int]] = {}
+        # ``_push`` explains the order of this priority queue.
         self._heap: list[tuple[int, int, int, int, _SearchState]] = []
         self._serial = count()
         self._found: _Order | None = None
 
     def run(self) -> bool | None:
         """Whether there is an order; None if the limit was reached."""
-        if self._reach(_SearchState(step=0, done=0, used=0, state=self._model.initial, is_idle=False, order=None)):
+        if self._visit(
+            _SearchState(step=0, done=0, used=0, state=self._model.initial, is_unobserved=False, order=None)
+        ):
             return True
         while self._heap:
             if self.left <= 0:
@@ -309,15 +324,17 @@ class OrderSearch:
             order = order.before
         return operations[::-1]
 
-    def _schedule(self, must: Sequence[Operation]) -> Iterable[_Return]:
-        """The ends in their order. Bits are reused, so ``done`` needs as many as operations overlap."""
-        events = sorted(
-            event
-            for number, operation in enumerate(must)
-            for event in ((operation.started_at, 0, number), (operation.ended_at, 1, number))
-        )
+    def _returns_of(self, required: Sequence[Operation]) -> Iterable[_Return]:
+        """Yield the ends of the required operations in time order, each with the operations then in progress.
+
+        An operation holds a bit of ``_SearchState.done`` from its start to its end. The bit is then reused.
+        """
+        # Each event is (time, is_end, index), so starts sort before the ends at the same time.
+        events = [(operation.started_at, False, number) for number, operation in enumerate(required)]
+        events += [(operation.ended_at, True, number) for number, operation in enumerate(required)]
+        events.sort()
         starts = [operation.started_at for operation in self._optional]
-        is_read = [self._model.effect(operation) is Effect.NONE for operation in must]
+        is_read = [self._model.effect(operation) is Effect.NONE for operation in required]
         bits: dict[int, int] = {}
         free: list[int] = []
         for at, is_end, number in events:
@@ -325,16 +342,16 @@ class OrderSearch:
                 bits[number] = free.pop() if free else 1 << len(bits)
                 continue
             in_progress = [number, *(other for other in bits if other != number)]
-            reads = [(bits[n], must[n]) for n in in_progress if is_read[n]]
-            writes = [(bits[n], must[n]) for n in in_progress if not is_read[n]]
-            yield _Return(must[number], bits[number], reads, writes, bisect_right(starts, at))
+            reads = [(bits[n], required[n]) for n in in_progress if is_read[n]]
+            writes = [(bits[n], required[n]) for n in in_progress if not is_read[n]]
+            yield _Return(required[number], bits[number], reads, writes, bisect_right(starts, at))
             free.append(bits.pop(number))
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def _reach(self, current: _SearchState) -> bool:
-        """Continue with an order that has come this far. Returns whether it is complete."""
-        current = self._settle(current)
+    def _visit(self, current: _SearchState) -> bool:
+        """Queue a partial order, unless an equivalent one was seen. Returns whether the order is complete."""
+        current = self._apply_reads(current)
         step, done, used, state, _, order = current
         if step >= self.furthest:
             if step > self.furthest:
@@ -349,7 +366,7 @@ class OrderSearch:
         if any(fewer & used == fewer for fewer in known):
             return False
         known.append(used)
-        self._push(current, False)
+        self._push(current, is_second_visit=False)
         return False
 
     def _push(self, current: _SearchState, is_second_visit: bool) -> None:
@@ -362,9 +379,9 @@ class OrderSearch:
             costs += 1
         heappush(self._heap, (-current.step, costs, is_second_visit, next(self._serial), current))
 
-    def _settle(self, current: _SearchState) -> _SearchState:
+    def _apply_reads(self, current: _SearchState) -> _SearchState:
         """Apply every read that fits the current state, and move past each return whose operation has taken effect."""
-        step, done, used, state, is_idle, order = current
+        step, done, used, state, is_unobserved, order = current
         advance = self._model.step
         while step < len(self._returns):
             end = self._returns[step]
@@ -374,45 +391,48 @@ class OrderSearch:
                     if advance(state, operation) is not IMPOSSIBLE:
                         done |= bit
                         order = _Order(operation, order)
-                        is_idle = False
+                        is_unobserved = False
             if not done & end.bit:
                 break
             done &= ~end.bit
             step += 1
-        return _SearchState(step, done, used, state, is_idle, order)
+        return _SearchState(step, done, used, state, is_unobserved, order)
 
     def _try_writes(self, current: _SearchState) -> bool:
         """Let each operation that must take effect do so now, one at a time."""
-        step, done, used, state, is_idle, order = current
+        step, done, used, state, is_unobserved, order = current
         for bit, operation in self._returns[step].writes:
-            if done & bit or (is_idle and self._model.effect(operation) is Effect.OVERWRITE):
+            if done & bit:
+                continue
+            # An optional operation that is overwritten before anyone has observed it could as well be left out.
+            if is_unobserved and self._model.effect(operation) is Effect.OVERWRITE:
                 continue
             self.left -= 1
             after = self._model.step(state, operation)
             if after is IMPOSSIBLE:
                 continue
-            if self._reach(_SearchState(step, done | bit, used, after, False, _Order(operation, order))):
+            if self._visit(_SearchState(step, done | bit, used, after, False, _Order(operation, order))):
                 return True
         if self._optional:
-            self._push(current, True)
+            self._push(current, is_second_visit=True)
         return False
 
     def _try_optional(self, current: _SearchState) -> bool:
         """Try each unused optional operation as the next one. Of identical operations, only the first is tried."""
-        step, done, used, state, is_idle, order = current
+        step, done, used, state, is_unobserved, order = current
         started = self._returns[step].optional
         # Most optional operations are skipped, but that takes time too.
         self.left -= started // 8
-        overwriting = () if is_idle else self._overwriting
+        overwriting = () if is_unobserved else self._overwriting
         for number, after in chain(self._changes_of(state), overwriting):
             if number >= started or used & (1 << number):
                 continue
-            twin = self._twins[number]
-            if twin is not None and not used & (1 << twin):
+            duplicate = self._duplicates[number]
+            if duplicate is not None and not used & (1 << duplicate):
                 continue
             self.left -= 1
             order_after = _Order(self._optional[number], order)
-            if self._reach(_SearchState(step, done, used | 1 << number, after, True, order_after)):
+            if self._visit(_SearchState(step, done, used | 1 << number, after, True, order_after)):
                 return True
         return False
 
@@ -430,13 +450,13 @@ class OrderSearch:
             self._changes[state] = changes
         return changes
 
-    def _earlier_twins(self) -> Iterable[int | None]:
+    def _earlier_duplicates(self) -> Iterable[int | None]:
         """For each optional operation, the last one before it that does the same."""
         latest: dict[Any, int] = {}
         for number, operation in enumerate(self._optional):
-            twin = operation.client, operation.call, operation.result
-            yield latest.get(twin)
-            latest[twin] = number
+            duplicate = operation.client, operation.call, operation.result
+            yield latest.get(duplicate)
+            latest[duplicate] = number
 
 
 # -- explaining a violation by few operations --------------------------------------------------------------------------
@@ -456,20 +476,20 @@ ATTEMPT_LIMIT: Final = 300_000
 
 
 def explain(
-    model: Model, part: Hashable, must: list[Operation], optional: list[Operation], stuck_at: Operation
+    model: Model, part: Hashable, required: list[Operation], optional: list[Operation], stuck_at: Operation
 ) -> tuple[str, tuple[Operation, ...]]:
     """Describe why no order got past the end of ``stuck_at``. Returns the text, and the operations that it lists."""
-    explaining = _Explanation(model, must, optional, stuck_at)
-    few = explaining.fewest()
-    if few is None:
+    explanation = _Explanation(model, required, optional, stuck_at)
+    chosen = explanation.fewest()
+    if chosen is None:
         text = f"the operations on {part!r} are not linearizable; no smaller counterexample was found:"
         return f"{text}\n  {stuck_at}", (stuck_at,)
-    sources, _ = explaining.sources(few)
+    sources, _ = explanation.sources(chosen)
     # Add the writes that were read, and minimize again, because a write often explains more than its readers do.
-    few = explaining.without_needless([*few, *explaining.ended(sources)])
-    sources, last = explaining.sources(few)
-    operations = sorted([*few, *sources], key=lambda operation: operation.started_at)
-    rest = len(must) + len(optional) - len(operations)
+    chosen = explanation.without_needless([*chosen, *explanation.ended(sources)])
+    sources, last = explanation.sources(chosen)
+    operations = sorted([*chosen, *sources], key=lambda operation: operation.started_at)
+    rest = len(required) + len(optional) - len(operations)
     lines = [f"these operations on {part!r} are not linearizable, regardless of the other {rest}:"]
     for operation in operations:
         line = f"  {operation}"
@@ -482,53 +502,57 @@ def explain(
 class _Explanation:
     """Reduces a history that is not linearizable to a small counterexample.
 
-    In all methods, ``few`` is the list of operations that have been chosen for the counterexample so far.
+    In all methods, ``chosen`` is the list of operations that have been chosen for the counterexample so far.
     """
 
-    def __init__(self, model: Model, must: list[Operation], optional: list[Operation], stuck_at: Operation) -> None:
+    def __init__(self, model: Model, required: list[Operation], optional: list[Operation], stuck_at: Operation) -> None:
         self._model = model
-        self._left = LIMIT
+        self._steps_left = LIMIT
         self._stuck_at = stuck_at
         until = stuck_at.ended_at
         self._ended = sorted(
-            (operation for operation in must if operation.ended_at <= until), key=lambda operation: operation.ended_at
+            (operation for operation in required if operation.ended_at <= until),
+            key=lambda operation: operation.ended_at,
         )
-        self._rest = [
+        self._unfinished = [
             *optional,
-            *(operation for operation in must if operation.started_at <= until < operation.ended_at),
+            *(operation for operation in required if operation.started_at <= until < operation.ended_at),
         ]
 
     def fewest(self) -> list[Operation] | None:
-        """Operations that contradict each other whatever the others did; None if the limit was reached."""
-        few = [self._stuck_at]
+        """Return a small counterexample, or None if the limit was reached.
+
+        Operations are added to ``chosen`` until no order explains them.
+        """
+        chosen = [self._stuck_at]
         count = 1
         while True:
-            found, search = self._try(few)
+            found, search = self._search_with_others_optional(chosen)
             if found is False:
                 break
-            misplaced = _misplaced(search.order, few) if found else None
-            more = [misplaced] if misplaced is not None else self._latest(few, count)
-            if self._left <= 0 or not more:
+            misplaced = _misplaced(search.order, chosen) if found else None
+            more = [misplaced] if misplaced is not None else self._latest(chosen, count)
+            if self._steps_left <= 0 or not more:
                 return None
-            few += more
+            chosen += more
             if misplaced is None:
                 count *= 2
-        return self.without_needless(few)
+        return self.without_needless(chosen)
 
-    def without_needless(self, few: list[Operation]) -> list[Operation]:
+    def without_needless(self, chosen: list[Operation]) -> list[Operation]:
         """Drop the operations that the counterexample does not need. Reads go first, as writes explain more."""
-        return minimized(sorted(few, key=lambda operation: not self._is_read(operation)), self._is_counterexample)
+        return minimized(sorted(chosen, key=lambda operation: not self._is_read(operation)), self._is_counterexample)
 
     def ended(self, operations: list[Operation]) -> list[Operation]:
         """Of these, the operations that must have taken effect."""
-        return [operation for operation in operations if not _others([operation], self._ended)]
+        return [operation for operation in operations if not _excluding([operation], self._ended)]
 
-    def _latest(self, few: list[Operation], count: int) -> list[Operation]:
-        """Return the latest ``count`` writes and ``count`` reads that are not in ``few``.
+    def _latest(self, chosen: list[Operation], count: int) -> list[Operation]:
+        """Return the latest ``count`` writes and ``count`` reads that are not in ``chosen``.
 
         Operations that ended before ``stuck_at`` began are preferred.
         """
-        others = _others(self._ended[::-1], few)
+        others = _excluding(self._ended[::-1], chosen)
         others.sort(key=lambda operation: operation.ended_at >= self._stuck_at.started_at)
         writes = [operation for operation in others if not self._is_read(operation)]
         reads = [operation for operation in others if self._is_read(operation)]
@@ -537,30 +561,32 @@ class _Explanation:
     def _is_read(self, operation: Operation) -> bool:
         return self._model.effect(operation) is Effect.NONE
 
-    def _is_counterexample(self, few: list[Operation]) -> bool:
-        if self._left <= 0:
+    def _is_counterexample(self, chosen: list[Operation]) -> bool:
+        if self._steps_left <= 0:
             return False
-        has_order, _ = self._try(few)
+        has_order, _ = self._search_with_others_optional(chosen)
         return has_order is False
 
-    def _try(self, few: list[Operation]) -> tuple[bool | None, OrderSearch]:
+    def _search_with_others_optional(self, chosen: list[Operation]) -> tuple[bool | None, OrderSearch]:
         """Look for an order while all others may take effect late or never."""
-        others = _others(self._ended, few)
-        search = OrderSearch(self._model, few, [*self._rest, *others], ATTEMPT_LIMIT)
+        others = _excluding(self._ended, chosen)
+        search = OrderSearch(self._model, chosen, [*self._unfinished, *others], ATTEMPT_LIMIT)
         found = search.run()
-        self._left -= ATTEMPT_LIMIT - search.left + len(others)
+        self._steps_left -= ATTEMPT_LIMIT - search.left + len(others)
         return found, search
 
-    def sources(self, few: list[Operation]) -> tuple[list[Operation], OrderSearch]:
-        """Find the writes whose values ``few`` has read. Returns them, and the failed search that includes them."""
+    def sources(self, chosen: list[Operation]) -> tuple[list[Operation], OrderSearch]:
+        """Find the writes whose values ``chosen`` has read. Returns them, and the failed search that includes them."""
         sources: list[Operation] = []
-        last = self._search(few, sources)
+        last = self._search(chosen, sources)
         candidates = [
-            operation for operation in _others([*self._rest, *self._ended], few) if not self._is_read(operation)
+            operation
+            for operation in _excluding([*self._unfinished, *self._ended], chosen)
+            if not self._is_read(operation)
         ]
         while True:
             for source in candidates:
-                search = self._search(few, [*sources, source])
+                search = self._search(chosen, [*sources, source])
                 if search.furthest > last.furthest:
                     break
             else:
@@ -569,28 +595,28 @@ class _Explanation:
             candidates.remove(source)
             last = search
 
-    def _search(self, few: list[Operation], sources: list[Operation]) -> OrderSearch:
-        search = OrderSearch(self._model, few, sources, ATTEMPT_LIMIT)
+    def _search(self, chosen: list[Operation], sources: list[Operation]) -> OrderSearch:
+        search = OrderSearch(self._model, chosen, sources, ATTEMPT_LIMIT)
         search.run()
         return search
 
 
-def _misplaced(order: list[Operation], few: list[Operation]) -> Operation | None:
-    """Return the first operation outside ``few`` that violates real time in ``order``.
+def _misplaced(order: list[Operation], chosen: list[Operation]) -> Operation | None:
+    """Return the first operation outside ``chosen`` that violates real time in ``order``.
 
     Such an operation is placed after another one, although it had ended before the other one started.
     """
     latest = -inf
     for operation in order:
-        if operation.ended_at < latest and operation.result is not UNKNOWN and _others([operation], few):
+        if operation.ended_at < latest and operation.result is not UNKNOWN and _excluding([operation], chosen):
             return operation
         latest = max(latest, operation.started_at)
     return None
 
 
-def _others(operations: list[Operation], few: list[Operation]) -> list[Operation]:
-    """The operations that are not among the few, compared by identity since two may be equal."""
-    return [operation for operation in operations if not any(operation is chosen for chosen in few)]
+def _excluding(operations: list[Operation], chosen: list[Operation]) -> list[Operation]:
+    """The operations that are not in ``chosen``, compared by identity since two may be equal."""
+    return [operation for operation in operations if not any(operation is other for other in chosen)]
 
 
 T = TypeVar("T")

@@ -1,4 +1,7 @@
-"""Standard input and output on Windows. Keys are translated to the bytes that a POSIX terminal would send."""
+"""Standard input and output on Windows. Keys are translated to the bytes that a POSIX terminal would send.
+
+``posix.py`` documents the public functions that both systems have.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +110,8 @@ class _PollingReader:
             is_pipe = stat.S_ISFIFO(os.fstat(self._descriptor).st_mode)
             while not self._stopped.is_set():
                 if is_console:
-                    if keys := self._read_keys():
+                    keys = self._read_keys()
+                    if keys:
                         return keys.encode()
                 elif not is_pipe or self._has_piped_data():
                     return os.read(self._descriptor, INPUT_READ_BYTES)
@@ -143,7 +147,7 @@ class _PollingReader:
             if event_type == _KEY_EVENT and (is_down or key == _VK_MENU):
                 if key in _KEY_SEQUENCES:
                     keys += _KEY_SEQUENCES[key] * repetitions
-                elif any(character):
+                elif character != b"\0\0":  # Keys such as Shift have no character.
                     keys += self._decoder.decode(character) * repetitions
         return keys
 

@@ -1,4 +1,7 @@
-"""Private files, locks and durable renames on Windows."""
+"""Private files, locks and durable renames on Windows.
+
+``posix.py`` documents the public functions that both systems have.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,8 @@ _INVALID_HANDLE_VALUE: Final = HANDLE(-1).value
 def open_private(path: Path | str, flags: int, mode: int = 0o600) -> int:
     access = DWORD(_ACCESS[flags & (os.O_WRONLY | os.O_RDWR)])
     disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_EXCL | os.O_TRUNC)]
-    security = None if mode & 0o077 else byref(owner_only_attributes(is_directory=False))
+    is_open_to_others = mode & 0o077
+    security = None if is_open_to_others else byref(owner_only_attributes(is_directory=False))
 
     def open_handle() -> int:
         handle = kernel32.CreateFileW(

@@ -117,6 +117,7 @@ class LoopbackClient(socket.socket):
         super().__init__()
         self._secret = b""
         self._nonce = os.urandom(NONCE_BYTES)
+        # This collects the listener's nonce and proof as they arrive.
         self._answer = b""
         self._held_back = b""
         self._is_authenticated = False

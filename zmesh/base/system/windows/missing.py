@@ -1,4 +1,7 @@
-"""The features that Windows lacks. Each function does what ``posix.py`` does on a system that cannot answer it."""
+"""Stubs for the functions of ``posix.py`` that have no equivalent on Windows.
+
+Each stub raises an error, does nothing, or returns the value by which the POSIX function says "unknown".
+"""
 
 from __future__ import annotations
 

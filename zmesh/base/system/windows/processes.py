@@ -1,4 +1,7 @@
-"""Processes on Windows: job objects, a substitute for ``exec``, clocks, and the identity of the machine."""
+"""Processes on Windows: job objects, a substitute for ``exec``, clocks, and the identity of the machine.
+
+``posix.py`` documents the public functions that both systems have.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ def _end_descendants_at_exit() -> None:
     """
     job = HANDLE(kernel32.CreateJobObjectW(None, None))
     flags = _JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE | _JOB_OBJECT_LIMIT_BREAKAWAY_OK
+    # All fields except ``LimitFlags`` are zero.
     limits = _EXTENDED_LIMITS.pack(0, 0, flags, *[0] * 16)
     if kernel32.SetInformationJobObject(job, _JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, limits, len(limits)):
         kernel32.AssignProcessToJobObject(job, current_process())
@@ -52,7 +56,7 @@ def _end_descendants_at_exit() -> None:
 
 def mark_descendants() -> int | None:
     _end_descendants_at_exit()
-    return None  # No guard process is needed.
+    return None  # Windows ends the descendants itself, so nobody needs a mark to find them.
 
 
 def run_instead(command: list[str], environment: dict[str, str]) -> NoReturn:

@@ -1,4 +1,10 @@
-"""The current user, and the security descriptors that say who owns a file and who may use it."""
+"""The current user, and the security descriptors that say who owns a file and who may use it.
+
+``posix.py`` documents the public functions that both systems have.
+
+A SID (security identifier) names a user or a group, and an ACL (access control list) gives rights to SIDs. SDDL is the
+text form of a security descriptor.
+"""
 
 from __future__ import annotations
 

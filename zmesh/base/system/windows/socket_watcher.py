@@ -35,8 +35,10 @@ class SocketWatcher:
         self._select = select
         self._readers: _Callbacks = {}
         self._writers: _Callbacks = {}
-        # Each item asks the thread to wait for these readers and writers. None ends the thread.
+        # Each item asks the thread to wait for these readers and writers. None ends the thread. Each new thread gets
+        # a new queue, so the argument ``turns`` of a method tells which thread has scheduled the call.
         self._turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None] = SimpleQueue()
+        # Writing to this socket interrupts the thread's ``select``. It is None while there is no thread.
         self._wakeup: socket.socket | None = None
         self._is_thread_waiting = False
 
@@ -63,10 +65,12 @@ class SocketWatcher:
     def _update_thread(self) -> None:
         """Start, stop or interrupt the thread, because the set of sockets has changed."""
         if self._wakeup is None:
-            self._wakeup, woken = socket.socketpair()
+            self._wakeup, wakeup_reader = socket.socketpair()
             set_no_delay(self._wakeup)
             self._turns = SimpleQueue()
-            threading.Thread(target=self._run, args=(woken, self._turns), name="zmesh-sockets", daemon=True).start()
+            threading.Thread(
+                target=self._run, args=(wakeup_reader, self._turns), name="zmesh-sockets", daemon=True
+            ).start()
             self._begin_turn(self._turns)
         elif not (self._readers or self._writers):
             self._turns.put(None)
@@ -82,15 +86,16 @@ class SocketWatcher:
             self._is_thread_waiting = True
             self._turns.put((dict(self._readers), dict(self._writers)))
 
-    def _run(self, woken: socket.socket, turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None]) -> None:
-        with woken, suppress(RuntimeError):  # A closed loop raises this error.
+    def _run(self, wakeup_reader: socket.socket, turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None]) -> None:
+        """The thread's main function: wait for the sockets of each turn, and pass the ready ones to the loop."""
+        with wakeup_reader, suppress(RuntimeError):  # A closed loop raises this error.
             while turn := turns.get():
                 readers, writers = turn
                 try:
-                    readable, writable = self._select([woken.fileno(), *readers], writers, None)
-                    if woken.fileno() in readable:
-                        readable.remove(woken.fileno())
-                        woken.recv(_WAKEUP_READ_BYTES)
+                    readable, writable = self._select([wakeup_reader.fileno(), *readers], writers, None)
+                    if wakeup_reader.fileno() in readable:
+                        readable.remove(wakeup_reader.fileno())
+                        wakeup_reader.recv(_WAKEUP_READ_BYTES)
                 except OSError:
                     self._loop.call_soon_threadsafe(self._forget_closed_sockets, turns)
                     continue

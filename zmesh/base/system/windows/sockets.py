@@ -1,4 +1,7 @@
-"""Polling, listeners and private sockets on Windows. A socket's descriptor is its Winsock handle."""
+"""Polling, listeners and private sockets on Windows. A socket's descriptor is its Winsock handle.
+
+``posix.py`` documents the public functions that both systems have.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,9 @@ def _select(readers: Collection[int], writers: Collection[int], timeout_s: float
     failed = _SocketSet(writers)
     timeval = None
     if timeout_s is not None:
-        timeval = struct.pack("ll", *divmod(math.ceil(min(timeout_s, _MAX_WAIT_S) * 1000) * 1000, 1_000_000))
+        timeout_ms = math.ceil(min(timeout_s, _MAX_WAIT_S) * 1000)
+        seconds, microseconds = divmod(timeout_ms * 1000, 1_000_000)
+        timeval = struct.pack("ll", seconds, microseconds)
     check(ws2_32.select(0, readable.pointer, writable.pointer, failed.pointer, timeval) >= 0)
     return readable.members(), writable.members() + failed.members()
 
@@ -100,7 +105,8 @@ def has_hung_up(descriptor: int) -> bool:
 def watch_sockets(loop: asyncio.AbstractEventLoop) -> None:
     import asyncio
 
-    if getattr(loop.add_reader, "__func__", None) is asyncio.AbstractEventLoop.add_reader:
+    is_unimplemented = getattr(loop.add_reader, "__func__", None) is asyncio.AbstractEventLoop.add_reader
+    if is_unimplemented:
         add_socket_methods(loop, SocketWatcher(loop, _select))
 
 
