@@ -31,7 +31,7 @@ from zmesh.base.system import raise_file_limit
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, PeerNotice
 from zmesh.security import Identity, Keystore, NodeKeys, Verifier
-from zmesh.transport.zeromq import bind_port_block
+from zmesh.transport.port_block import bind_port_block
 
 # -- a process that hosts control planes -------------------------------------------------------------------------------
 

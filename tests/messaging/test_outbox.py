@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 
 from tests.support.real_meshes import until
-from zmesh.messaging.links.full_mailboxes import FullMailboxes
-from zmesh.messaging.outbox import SendQueue
+from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 from zmesh.messaging.protocol.backpressure import PriorityQueue
-from zmesh.messaging.protocol.frames import AllowanceUpdate
-from zmesh.messaging.waiters import PriorityLock
+from zmesh.messaging.protocol.control import AllowanceUpdate
+from zmesh.messaging.waiters import PriorityLock, SendQueue
 
 
 class Window(SendQueue):

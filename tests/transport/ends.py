@@ -35,9 +35,10 @@ from zmesh.security import Identity, Verifier
 from zmesh.transport import zeromq
 from zmesh.transport.connections import RETRY, NodeTransports
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState, Transport
+from zmesh.transport.port_block import bind_port_block
 from zmesh.transport.tls import TlsConnection, tls_socket
 from zmesh.transport.unix_sockets import UnixConnection
-from zmesh.transport.zeromq import BLOCK_STEP, DealerTransport, bind_port_block
+from zmesh.transport.zeromq import BLOCK_STEP, DealerTransport
 
 MIB = 1024 * 1024
 PATIENCE_S = 30.0  # only a test that has failed waits this long

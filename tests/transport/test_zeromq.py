@@ -26,8 +26,8 @@ from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.security import Identity
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState
+from zmesh.transport.port_block import CURVE_BYTES, bind_port_block
 from zmesh.transport.zeromq import (
-    CURVE_BYTES,
     GIVEN_UP_S,
     UNACKED_MS,
     ZAP_DOMAINS,
@@ -35,7 +35,6 @@ from zmesh.transport.zeromq import (
     DealerTransport,
     SocketMonitor,
     SubSocket,
-    bind_port_block,
     client_socket,
     cut_connection,
     own_connection,
@@ -111,7 +110,7 @@ def context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
 def default_port(monkeypatch: pytest.MonkeyPatch) -> int:
     """The first of two blocks that no other process takes or gives up meanwhile."""
     port = free_port(10 + PORTS_PER_NODE)
-    monkeypatch.setattr("zmesh.transport.zeromq.DEFAULT_PORT", port)
+    monkeypatch.setattr("zmesh.transport.port_block.DEFAULT_PORT", port)
     return port
 
 

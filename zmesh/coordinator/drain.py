@@ -24,7 +24,7 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskDrain, DrainReport
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskDrain, DrainReport
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import ANYTHING, Act
@@ -91,9 +91,9 @@ class Drainer:
         self._announce = announce
         self._settling_s = settling_s
         self._maintenance_since: float | None = None
-        self._draining: dict[asyncio.Future[None], None] = {}
+        self._drain_waiters: dict[asyncio.Future[None], None] = {}
         self._is_announced = False
-        plane.runtime.access.on_suspension.append(self._update)
+        plane.runtime.access.on_suspension.append(self._announce_maintenance)
 
     def set(self, is_on: bool) -> None:
         """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
@@ -102,9 +102,9 @@ class Drainer:
         was_on = self._maintenance_since is not None
         if is_on is not was_on:
             self._maintenance_since = self._runtime.loop.time() if is_on else None
-            self._update()
+            self._announce_maintenance()
 
-    def _update(self) -> None:
+    def _announce_maintenance(self) -> None:
         """Announce the start or the end of maintenance.
 
         A node that refuses everything because its audit log fails is in maintenance too, so that nobody chooses it.
@@ -114,17 +114,19 @@ class Drainer:
             self._is_announced = is_on
             self._announce(is_on)
             if is_on:
+                # Hand the singletons, keyed agents and jobs over to other nodes.
                 self._runtime.tasks.spawn(self._coordination().rest())
             else:
                 self._coordination().resume()
 
     async def drain(self, timeout_s: float) -> Unfinished:
-        """See ``AgentNetwork.drain``."""
+        """Start maintenance, and wait for the present work. Returns what is unfinished after ``timeout_s``."""
         check_timeout(timeout_s, is_optional=False)
         if not 0 <= timeout_s < inf:
             raise UsageError(f"timeout_s={timeout_s} must be finite and not negative")
         self.set(True)
         loop = self._runtime.loop
+        # Until this time, new work may arrive from nodes that have not seen the announcement yet.
         settled = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
         done: asyncio.Future[None] = loop.create_future()
         # For each link, the number up to which the peer must acknowledge records.
@@ -133,8 +135,9 @@ class Drainer:
         def check(now: float) -> float:
             """Resolve ``done`` if the node is drained. Returning ``now`` asks the timers to keep polling."""
             left = self.unfinished()
-            has_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
-            if loop.time() < settled or has_answers or left.handlers or left.queued or left.work:
+            has_unsent_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
+            is_working = left.handlers or left.queued or left.work
+            if loop.time() < settled or has_unsent_answers or is_working:
                 sent.clear()
                 return now
             # Wait only for the records sent so far. Shared state keeps sending, so some are always unacknowledged.
@@ -149,7 +152,7 @@ class Drainer:
 
         # This is polled, because an event for the end of the last handler would slow down the hot path.
         self._runtime.timers.add(check)
-        self._draining[done] = None
+        self._drain_waiters[done] = None
         try:
             async with asyncio.timeout(timeout_s):
                 await done
@@ -157,7 +160,7 @@ class Drainer:
             return self.unfinished()
         finally:
             self._runtime.timers.remove(check)
-            self._draining.pop(done, None)
+            self._drain_waiters.pop(done, None)
         return Unfinished(handlers=0, queued=0, unacknowledged=0)
 
     # -- other nodes ---------------------------------------------------------------------------------------------------
@@ -184,13 +187,18 @@ class Drainer:
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
         if report.refusal:
             raise Refused(report.refusal)
-        left = {name: number for name, number in report.left.items() if name in Unfinished.__struct_fields__}
-        return Unfinished(**{"handlers": 0, "queued": 0, "unacknowledged": 0} | left)
+        # The other node may run another version, so ignore unknown counts, and treat missing ones as zero.
+        counts = {"handlers": 0, "queued": 0, "unacknowledged": 0}
+        for name, number in report.left.items():
+            if name in Unfinished.__struct_fields__:
+                counts[name] = number
+        return Unfinished(**counts)
 
     def _on_request(self, outbox: Outbox, request: AskDrain) -> None:
         self._runtime.tasks.spawn(self._receive_drain(outbox, request))
 
     async def _receive_drain(self, outbox: Outbox, request: AskDrain) -> None:
+        """Start or end maintenance at another node's request, and reply with the work that is left."""
         node_id = outbox.origin.node_id
         refusal = ""
         left = {}
@@ -206,7 +214,7 @@ class Drainer:
 
     def close(self) -> None:
         """Fail all running ``drain`` calls, because the node leaves."""
-        for done in self._draining:
+        for done in self._drain_waiters:
             if not done.done():
                 done.set_exception(NotJoined("this node left the mesh while it was being drained"))
 

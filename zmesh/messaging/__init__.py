@@ -11,7 +11,7 @@ Modules:
 - ``agent``: the public ``Agent``, with the fast paths of sending. Start reading here.
 - ``agent_manager``: ``AgentManager``, which owns the agents of a node, and has the slow paths.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
-- ``waiters``: tasks that wait for credit, a lock or an acknowledgement.
+- ``waiters``: ``SendQueue``, and the tasks that wait for its credit, a lock or an acknowledgement.
 - ``received``: builds the message objects from incoming records.
 - ``pacing``: whether a message is sent at once, with the next batch, or coalesced with a dense stream.
 - ``pending_requests``: requests that await a reply, and deadline propagation.

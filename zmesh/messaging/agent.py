@@ -144,6 +144,8 @@ class Agent:
         self._mailbox = mailbox
         self.route_cache = MessageRoutes(messenger.max_message_bytes)
         """Internal. The routes that the fast paths use. The agent's manager adds them."""
+
+        # The fast paths read these attributes for every message, so the agent keeps its own references to them.
         self._inline_bytes = self.route_cache.max_bytes
         self._by_agent = self.route_cache.by_agent
         self._by_capability = self.route_cache.by_capability
@@ -216,15 +218,18 @@ class Agent:
                 and ttl_ms is route.ttl_ms
                 and message_type is route.message_type
                 and encoding is route.encoding
-                and (budget := (outbox := route.outbox).budget) > 0
+                and route.outbox.budget > 0
                 and type(payload) is bytes
             ):
-                if (size := len(payload)) <= self._inline_bytes and (
+                outbox = route.outbox
+                size = len(payload)
+                # A full mailbox allows a limited number of messages, and ``may_send`` takes one of them.
+                if size <= self._inline_bytes and (
                     to not in outbox.full_mailboxes or outbox.full_mailboxes[to].may_send(priority)
                 ):
                     # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
                     # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
-                    outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
+                    outbox.budget -= size + RECORD_OVERHEAD_BYTES
                     payloads = route.payloads or outbox.open_record_group(route)
                     payloads.append(payload)
                     number = outbox.next_record
@@ -232,12 +237,17 @@ class Agent:
                     if is_due:
                         return await self._pacer.flush(Receipt(outbox, number))
                     return Receipt(outbox, number)
+
+                # A large payload can join a burst of other large ones. The number is 0 if the payload was not added.
                 may_bundle = size <= self._max_bytes and to not in outbox.full_mailboxes
-                if may_bundle and (number := outbox.add_to_bundle(route, payload)):
+                number = outbox.add_to_bundle(route, payload) if may_bundle else 0
+                if number:
                     if is_due:
                         return await self._pacer.flush(Receipt(outbox, number))
                     return Receipt(outbox, number)
             capability_routes = self._by_capability.get(to)
+
+        # Creating ``SendOptions`` validates the arguments, so reuse the previous object if they are the same.
         options = self._options
         if not (
             priority is options.priority
@@ -267,7 +277,7 @@ class Agent:
             receipt = await self._manager.send(self, to, payload, options)
         return await self._pacer.flush(receipt) if is_due else receipt
 
-    async def request(
+    async def request(  # noqa: C901  # Splitting this hot path would add calls.
         self,
         to: int | Capability,
         payload: bytes = b"",
@@ -312,11 +322,10 @@ class Agent:
             payload = checked_payload(payload, self._max_bytes)
         wants_progress = on_progress is not None or settings.idle_s < inf
         # This hot path inlines ``Requester.ask``, because an extra coroutine would add about 5% to a request's cost.
-        if (
-            type(to) is int
-            and not wants_progress
-            and (request := requester.open_at_once(to, payload, settings, timeout_s))
-        ):
+        request = None
+        if type(to) is int and not wants_progress:
+            request = requester.open_at_once(to, payload, settings, timeout_s)
+        if request:
             try:
                 return await request.future
             except CancelledError:

@@ -2,6 +2,15 @@
 
 A slow path validates a message, finds its route, waits for credit, and appends the message to an outbox. It then leaves
 the route in the agent's cache, so that the next message can take a fast path of ``Agent``.
+
+These terms recur below:
+
+- An *outbox* is the send buffer for one node. It numbers each message as a *record*.
+- A *route* holds a destination, the send options, and the outbox that leads there.
+- An outbox has *room* while flow control lets it take more bytes. Without room, a sender waits.
+- A *label* is a message id and a timestamp that the user chose.
+- A *sealed* message is encrypted end to end.
+- An agent's *home* is the node that it runs on.
 """
 
 from __future__ import annotations
@@ -98,7 +107,7 @@ ANNOUNCE_AGENT_S: Final = 1e-4
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 # A new agent's message can arrive before this node's registry lists the agent. The sender's node is then remembered for
 # this long, so that the receiver can answer. The registry learns of an agent within 1 s, or 3 s in a large mesh.
-NEWCOMER_S: Final = 5.0
+UNLISTED_SENDER_S: Final = 5.0
 # Messages from zmesh itself have this sender id.
 SYSTEM_AGENT: Final = 0
 # The coroutine of a send, which does nothing until it is awaited.
@@ -143,10 +152,12 @@ class AgentManager:
         self._mailboxes = plane.mailboxes
         self._full_mailboxes = plane.dispatcher.full_mailboxes
         self.thread = LoopThread(runtime.loop)
-        self._peers = peers
+        self._initial_sync = peers
         self._registry = registry
         self.durable = durable
-        self.local = plane.local
+        self.local = plane.local  # This outbox leads to the agents of this node.
+
+        # Create the components that all agents share: for load balancing, requests, groups and health checks.
         loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
         self.slot_requester = SlotRequester(plane, registry, self.router)
@@ -156,7 +167,7 @@ class AgentManager:
         self.max_message_bytes = runtime.max_message_bytes
         self._plane = plane
         cycles = CycleLimiter(runtime, plane.mailboxes)
-        self._cyclic = CyclicSender(plane, self.router, cycles)
+        self._cyclic_sender = CyclicSender(plane, self.router, cycles)
         self.queues = Queues(plane, registry, self.router, cycles, self._append)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
@@ -167,6 +178,8 @@ class AgentManager:
             plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
         )
         durable.locator = self.recipients
+
+        # These are the registry entries of this node's agents, which ``announce`` keeps up to date.
         self._records: dict[int, AgentRecord] = {}
         self._unlisted_senders: dict[int, _UnlistedSender] = {}
         self._announce_timer: asyncio.TimerHandle | None = None
@@ -275,24 +288,24 @@ class AgentManager:
         if self._agents.get(agent.agent_id) is not agent:
             raise UnknownAgent(f"{agent!r} is closed: register it again")
 
-    async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
+    async def _wait_for_discovery(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
         """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
 
         The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
         meanwhile.
         """
         check_destination(to)
-        if self._peers.is_synced or to in self._unlisted_senders:
+        if self._initial_sync.is_synced or to in self._unlisted_senders:
             return 0.0
         began = self._runtime.clock()
-        await self._peers.wait_for_agent(to, timeout_s)
+        await self._initial_sync.wait_for_agent(to, timeout_s)
         self.check_open(agent)
         return self._runtime.clock() - began
 
-    async def _options_once_known(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
+    async def _options_after_discovery(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
         """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
         ttl_ms = options.ttl_ms
-        waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
+        waited_s = await self._wait_for_discovery(agent, to, ttl_ms / 1000 if ttl_ms else inf)
         if ttl_ms and waited_s:
             return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
         return options
@@ -307,13 +320,13 @@ class AgentManager:
             return outbox
 
         check_open = partial(self.check_open, agent)
-        until_known = partial(self._until_known, agent)
+        until_known = partial(self._wait_for_discovery, agent)
         return Requester(
             agent.agent_id,
             self._plane,
             self.router,
             self.slot_requester,
-            self._peers,
+            self._initial_sync,
             check_open,
             until_known,
             outbox_to,
@@ -352,7 +365,7 @@ class AgentManager:
         if agent is None:
             del self._records[agent_id]
         else:
-            known = self._records.get(agent_id)
+            previous = self._records.get(agent_id)
             self._records[agent_id] = AgentRecord(
                 agent_id,
                 agent.capabilities,
@@ -360,7 +373,7 @@ class AgentManager:
                 self.health.is_well(agent_id),
                 agent.weight,
                 tuple(sorted(agent.queues.items())),
-                known.since_ms if known is not None else self._runtime.wall_ms(),
+                previous.since_ms if previous is not None else self._runtime.wall_ms(),
             )
         self._registry.table.change_own_agent(agent_id, self._records.get(agent_id))
         self.forget_routes()
@@ -437,18 +450,18 @@ class AgentManager:
         tracing = self.tracing
         span = tracing.begin("send", to, agent.agent_id, payload)
         # Without a span to record, a plain message needs only the trace headers, so try the cached route.
-        if (
-            not (options.is_sealed or options.is_durable)
-            and (span is None or not span.is_recording())
-            and (receipt := agent.route_cache.try_send(agent.agent_id, to, payload, options, tracing.headers(span)))
-        ):
-            return receipt
+        is_plain = not (options.is_sealed or options.is_durable)
+        if is_plain and (span is None or not span.is_recording()):
+            receipt = agent.route_cache.try_send(agent.agent_id, to, payload, options, tracing.headers(span))
+            if receipt:
+                return receipt
         return await tracing.send_in(span, send(agent, to, payload, options))
 
     async def _send_plain(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
+        """Send a message that is neither sealed nor durable, and cache its route."""
         data = checked_payload(payload, self.max_message_bytes)
-        if not self._peers.is_synced:
-            options = await self._options_once_known(agent, to, options)
+        if not self._initial_sync.is_synced:
+            options = await self._options_after_discovery(agent, to, options)
         if isinstance(to, Capability):
             return await self._send_by_capability(agent, to, data, options)
         while True:
@@ -469,8 +482,12 @@ class AgentManager:
                     raise
                 agent.forget_routes()
 
-    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:
-        """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message."""
+    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:  # noqa: C901  # Splitting it would add calls.
+        """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
+
+        Each pass of the loop chooses an agent, and tries to append the message. The choice is repeated if any agent has
+        gained room during a wait, or if the chosen agent's node was lost.
+        """
         router = self.router
         from_agent = agent.agent_id
         ttl_ms = options.ttl_ms
@@ -485,27 +502,31 @@ class AgentManager:
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
-            is_open = has_room(outbox, destination.agent_id)
-            is_immediate = is_open and len(payload) <= outbox.whole_bytes
+            chosen_has_room = has_room(outbox, destination.agent_id)
+            is_immediate = chosen_has_room and len(payload) <= outbox.whole_bytes
+
             # A handler must not wait for the agents of its own capability, because they may all wait for each other.
-            # ``own`` is the agent of the calling handler, if that agent could take the message itself.
-            own = None if is_immediate else self._cyclic.own_candidate(to)
-            if own is not None and not is_open and to.choice not in KEYED:
-                destination = own
+            # ``own_agent`` is the agent of the calling handler, if that agent could take the message itself. It does
+            # so if the chosen agent has no room, unless a key has determined the choice.
+            own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
+            if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
+                destination = own_agent
                 outbox = self.local
+
             route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
-                if is_immediate or destination is own:
+                if is_immediate or destination is own_agent:
                     number = await self._append(route, payload)
-                elif own is not None and not ttl_ms:
-                    number = await self._cyclic.send_to_sibling(self._mailboxes[own.agent_id], to, route, payload)
-                elif waits_for_chosen_agent or not await self.requests.unless_dead(
-                    outbox, router.wait_for_room(to, from_agent, len(payload))
-                ):
-                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
+                elif own_agent is not None and not ttl_ms:
+                    own_mailbox = self._mailboxes[own_agent.agent_id]
+                    number = await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload)
                 else:
-                    # One of the agents has room now, so choose again.
-                    continue
+                    if not waits_for_chosen_agent:
+                        waiting = router.wait_for_room(to, from_agent, len(payload))
+                        must_choose_again = await self.requests.unless_dead(outbox, waiting)
+                        if must_choose_again:
+                            continue
+                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
                 if outbox.closed is not None and self._is_current(outbox):
@@ -513,6 +534,8 @@ class AgentManager:
                 if ttl_ms:
                     options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
                 continue
+
+            # Some strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
             if to.choice in COUNTED:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, 1)
@@ -523,12 +546,15 @@ class AgentManager:
 
         Raises ``MessageFailed`` if the TTL expires during the wait, or ``PeerLost`` if the peer is lost.
         """
-        if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
+        outbox = route.outbox
+        # A timeout is needed only if the message has a TTL, and may have to wait.
+        if not route.ttl_ms or (len(payload) <= outbox.whole_bytes and has_room(outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
+
         # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
         route = route.copy()
         ttl_ms = route.ttl_ms
-        to_node = route.outbox.origin.node_id
+        to_node = outbox.origin.node_id
         expires_at = self._runtime.clock() + ttl_ms / 1000
         try:
             async with asyncio.timeout(ttl_ms / 1000):
@@ -540,8 +566,9 @@ class AgentManager:
                 message_id, _ = label
             self._runtime.losses.record(
                 LossCause.EXPIRED,
-                "",
-                0,
+                # The message was never appended, so it has no session prefix and no record number.
+                prefix="",
+                first=0,
                 detail=text,
                 to_node=to_node,
                 from_agent=route.from_agent,
@@ -562,21 +589,21 @@ class AgentManager:
                 # A message is perishable if it has a TTL, or if its mailbox drops messages when full. A long backlog
                 # would lose such messages, so the handler still waits for room, unless waiting would block its agent.
                 is_perishable = sender.drops or route.ttl_ms
-                if not is_perishable or await self._cyclic.would_block_agent(sender):
-                    return await self._cyclic.send_locally(sender, route, payload, label)
+                if not is_perishable or await self._cyclic_sender.would_block_agent(sender):
+                    return await self._cyclic_sender.send_locally(sender, route, payload, label)
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            self._spend_ttl(route, expires_at)
+            self._update_remaining_ttl(route, expires_at)
         if len(payload) > INLINE_BYTES:
             return await outbox.send_large(route, payload, label)
         if outbox.budget <= 0:
             await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
-            self._spend_ttl(route, expires_at)
+            self._update_remaining_ttl(route, expires_at)
         if label is not None:
             return outbox.append_labelled(route, payload, label)
         return outbox.append(route, payload)
 
-    def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
+    def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
@@ -585,7 +612,9 @@ class AgentManager:
         """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
         self.check_open(agent)
         from_agent = agent.agent_id
-        options = await self._options_once_known(agent, to, options)
+        options = await self._options_after_discovery(agent, to, options)
+
+        # Find the node whose key encrypts the message. A durable message may also go to a node that is offline.
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
         if node_id is None and options.is_durable:
@@ -601,6 +630,7 @@ class AgentManager:
                 f"node {node_id} runs an older version of zmesh that cannot decrypt sealed (end-to-end encrypted) "
                 "messages: upgrade it"
             )
+
         data = checked_payload(payload, self._runtime.max_message_bytes)
         sealer = self._runtime.sealer
         purpose = purpose_of_message(from_agent, to_agent)
@@ -613,6 +643,7 @@ class AgentManager:
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
+
         route = message_route(self._outbox_to(to_agent), from_agent, to_agent, options, self.tracing.headers())
         # Check the size again, because encryption has enlarged the message. An oversized message would make the peer
         # end the session.
@@ -630,9 +661,9 @@ class AgentManager:
         """
         if not self._registry.table.nodes[node_id].record.supports_session_keys:
             return None
-        _, last = agent.route_cache.sealed.get(to_agent, (None, None))
-        if last is not None and last.reader == node_id and last.is_valid():
-            return last
+        _, cached_key = agent.route_cache.sealed.get(to_agent, (None, None))
+        if cached_key is not None and cached_key.reader == node_id and cached_key.is_valid():
+            return cached_key
         if self._key_expiry is None:
             self._key_expiry = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
         return SessionKey(sealer, node_id, purpose_of_message(agent.agent_id, to_agent))
@@ -649,9 +680,9 @@ class AgentManager:
         """
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
-        target = ""
+        target = ""  # A message without a target can go to no other agent.
         if isinstance(to, Capability):
-            await self._until_known(agent, to)
+            await self._wait_for_discovery(agent, to)
             target = encode_target(to)
             to = self.router.choose(to, agent.agent_id).agent_id
         else:
@@ -672,29 +703,38 @@ class AgentManager:
         This hot path inlines ``Outbox.append_labelled``, and accepts only values that pass cheap checks.
         """
         route = self._message_routes.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
-        if route is None or route.payloads is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
+        if route is None or route.payloads is None:
             return None
-        outbox = route.outbox
-        payload = message.payload
-        message_id = message.message_id
-        if not (
+        is_in_burst = get_ident() == self.pacer.batching_thread
+        if not is_in_burst or self.tracing.is_on:
+            return None
+
+        matches_route = (
             type(message.from_agent) is int
             and message.from_agent == route.from_agent
             and message.priority is route.priority
             and message.ttl is route.ttl_ms
             and message.message_type is route.message_type
             and message.encoding is route.encoding
-            and type(payload) is bytes
-            and len(payload) <= self._message_routes.max_bytes
-            and type(message_id) is str
-            and message_id.isascii()
-            and 0 < len(message_id) <= MESSAGE_ID_BYTES
-            and type(message.timestamp) is int
-            and 0 <= message.timestamp <= MAX_NUMBER
-            and outbox.budget > 0
-            and (route.to_agent not in outbox.full_mailboxes or take_room(route))
-        ):
+        )
+        if not matches_route:
             return None
+
+        payload = message.payload
+        message_id = message.message_id
+        has_small_payload = type(payload) is bytes and len(payload) <= self._message_routes.max_bytes
+        has_valid_id = type(message_id) is str and message_id.isascii() and 0 < len(message_id) <= MESSAGE_ID_BYTES
+        has_valid_timestamp = type(message.timestamp) is int and 0 <= message.timestamp <= MAX_NUMBER
+        if not (has_small_payload and has_valid_id and has_valid_timestamp):
+            return None
+
+        outbox = route.outbox
+        if outbox.budget <= 0:
+            return None
+        # This check comes last, because ``take_room`` uses up a part of a full mailbox's allowance.
+        if route.to_agent in outbox.full_mailboxes and not take_room(route):
+            return None
+
         route.payloads.append(payload)
         outbox.ids.append(message_id)
         outbox.timestamps.append(message.timestamp)
@@ -711,6 +751,7 @@ class AgentManager:
         return self._send_message(message)
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
+        """Broadcast a message without a receiver. Send any other on its cached route, or else on a new one."""
         is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         from_agent = message.from_agent
         to = message.to_agent
@@ -724,9 +765,9 @@ class AgentManager:
             receipt = sent
         else:
             data = checked_payload(message.payload, self.max_message_bytes)
-            if not self._peers.is_synced:
+            if not self._initial_sync.is_synced:
                 check_destination(to)
-                await self._peers.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
+                await self._initial_sync.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
             route = message_route(self._outbox_to(to), from_agent, to, options, trace)
             self._message_routes.remember(route)
             receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
@@ -739,11 +780,12 @@ class AgentManager:
         if isinstance(payload, AgentMessage):
             encoding = encoding or payload.encoding
             payload = payload.payload
-        is_items = is_streamed(payload)
-        if is_items and not message.is_stream:
+        has_items = is_streamed(payload)
+        # A requester that has not asked for a stream gets all items as one answer.
+        if has_items and not message.is_stream:
             payload = await joined_items(payload, max_bytes)
-            is_items = False
-        data: Answer = payload if is_items else checked_payload(payload, max_bytes)
+            has_items = False
+        data: Answer = payload if has_items else checked_payload(payload, max_bytes)
         if encoding is not _BYTES and isinstance(data, bytes):
             check_encoding(encoding)
             data = encoded_answer(data, encoding)
@@ -753,9 +795,9 @@ class AgentManager:
                 f"{message!r:.200} is not a pending request of agent {agent.agent_id}: only a message from "
                 "request() or stream() can be answered, once, by the agent that has received it"
             )
-        rest = mailbox.reader.reply(message, data)
-        if rest is not None:
-            await rest
+        sending_items = mailbox.reader.reply(message, data)
+        if sending_items is not None:
+            await sending_items
 
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)
@@ -772,7 +814,7 @@ class AgentManager:
         """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
-        expires_at = self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
+        expires_at = self._runtime.clock() + self._runtime.with_min_wait(UNLISTED_SENDER_S)
         self._unlisted_senders[agent_id] = _UnlistedSender(node_id, expires_at)
         if len(self._unlisted_senders) > MAX_AGENTS:
             oldest = next(iter(self._unlisted_senders))
@@ -797,8 +839,8 @@ class AgentManager:
         """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
         node_id = self._registry.home_of(agent_id)
         if node_id is None and agent_id in self._unlisted_senders:
-            node_id, until = self._unlisted_senders[agent_id]
-            if until < self._runtime.clock():
+            node_id, expires_at = self._unlisted_senders[agent_id]
+            if expires_at < self._runtime.clock():
                 del self._unlisted_senders[agent_id]
                 return None
         return node_id

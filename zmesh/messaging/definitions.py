@@ -73,19 +73,20 @@ class Definitions:
 
     def note(self, function: object, agent: Agent) -> Agent:
         """Record a new agent's function, and warn if an earlier definition is still served. Returns ``agent``."""
-        *_, inner = layers_of(function)
-        origin = origin_of(inner)
-        code = getattr(inner, "__code__", None)
+        *_, innermost = layers_of(function)
+        origin = origin_of(innermost)
+        code = getattr(innermost, "__code__", None)
         names = (origin, agent.metadata.get("name"), agent.capabilities)
         # A different code object under the same name means that the function was defined again. Lambdas are exempt,
         # because different lambdas can have the same name.
-        if self._latest_code.get(origin, code) is not code and not origin.qualified_name.endswith("<lambda>"):
+        is_redefined = self._latest_code.get(origin, code) is not code
+        if is_redefined and not origin.qualified_name.endswith("<lambda>"):
             for mailbox, (other_names, other_code) in self._definitions.items():
                 if other_names == names and other_code is not code and not mailbox.closed:
                     advice = f"to stop it, await network.unregister_agent({mailbox.agent_id})"
                     logger = load("logging").getLogger("zmesh.handlers")
                     logger.warning("an earlier definition of %s is still served beside the new: %s", origin, advice)
         self._latest_code[origin] = code
-        if (own := self._mailboxes.get(agent.agent_id)) is not None:
-            self._definitions[own] = names, code
+        if (own_mailbox := self._mailboxes.get(agent.agent_id)) is not None:
+            self._definitions[own_mailbox] = names, code
         return agent

@@ -49,7 +49,7 @@ class Denials:
         self._runtime = runtime
         self._access = runtime.access
         self._registry = registry
-        self._joined = memberships
+        self._memberships = memberships
         self._pauses = PausedWatches(runtime.incidents)
         # Maps the (agent id, topic) of each forbidden subscription to its queue, and the function that joins.
         self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}
@@ -86,27 +86,31 @@ class Denials:
                 self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, queue, join), f"joining {topic}")
         denied = dict(self._denied())
         self._pauses.end_all_but(denied)
-        for what, reason in denied.items():
-            self._pauses.begin(what, what, reason)
+        for description, reason in denied.items():
+            self._pauses.begin(description, description, reason)
 
     def _denied(self) -> Iterator[tuple[str, str]]:
         """Yield (description, reason) for each service and subscription that the policy forbids."""
         access = self._access
-        own = self._runtime.node_id
-        for agent in self._registry.agents_of(own).values():
+        node_id = self._runtime.node_id
+        for agent in self._registry.agents_of(node_id).values():
             for name in agent.capabilities:
                 # Every zmesh-node has a built-in echo agent, which a policy need not mention.
-                if not access.may_offer(own, name) and (name != ECHO or "function" in agent.metadata):
-                    yield f"service {name}", access.explain(own, Act.OFFER, name)
+                is_built_in = name == ECHO and "function" not in agent.metadata
+                if not access.may_offer(node_id, name) and not is_built_in:
+                    yield f"service {name}", access.explain(node_id, Act.OFFER, name)
             if DENIED_KEY in agent.metadata:
                 name, _, reason = agent.metadata[DENIED_KEY].partition("\n")
                 yield f"service {name}", reason
         # Publishers authorize the members of a queue group by agent, and other subscribers by node.
-        joined = [(topic, queue, member if queue else None) for topic, member, _, queue in self._joined.subscribers()]
-        joined += [(topic, queue or "", agent_id) for (agent_id, topic), (queue, _) in self._waiting.items()]
-        for topic, queue, subject in joined:
+        subscriptions: list[tuple[str, str, int | None]] = []
+        for topic, member, _, queue in self._memberships.subscribers():
+            subscriptions.append((topic, queue, member if queue else None))
+        for (agent_id, topic), (wanted_queue, _) in self._waiting.items():
+            subscriptions.append((topic, wanted_queue or "", agent_id))
+        for topic, queue, subject in subscriptions:
             if not access.allows(subscription_act(queue), topic, subject):
-                yield f"membership in the group {topic}", access.explain(own, subscription_act(queue), topic)
+                yield f"membership in the group {topic}", access.explain(node_id, subscription_act(queue), topic)
 
 
 def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:

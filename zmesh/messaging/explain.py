@@ -1,4 +1,8 @@
-"""``AgentNetwork.why``: asks the nodes that a message's id names about the message, and explains its fate."""
+"""Implements ``AgentNetwork.why``, which finds out what has happened to a message.
+
+A message's id usually names the nodes of its sender and receiver. Each of them is asked for its *account*: what it
+knows about the message. The most conclusive account decides the state in the resulting ``Explanation``.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from zmesh.messaging.durable.stopped_node import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
-from zmesh.messaging.protocol.frames import AskMessageReport, MessageReport
+from zmesh.messaging.protocol.control import AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
@@ -119,22 +123,23 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
     return _conclude(message_id, accounts)
 
 
-def _nodes_to_ask(own: str, registry: Registry, message_id: str) -> list[str]:
+def _nodes_to_ask(own_node_id: str, registry: Registry, message_id: str) -> list[str]:
     """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
     present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
     active = [node.node_id for node in present]
-    identity = parse_message_id(message_id)
-    if identity is None or identity.receiver not in registry.names():
+    id_parts = parse_message_id(message_id)
+    if id_parts is None or id_parts.receiver not in registry.names():
         # The message was probably published to a group.
         named = []
-    elif identity.sender != own and identity.sender not in active and own != identity.receiver:
-        named = [identity.receiver]
+    elif id_parts.sender != own_node_id and id_parts.sender not in active and own_node_id != id_parts.receiver:
+        # The sender's node is gone, so only the receiver's can answer.
+        named = [id_parts.receiver]
     else:
-        named = [identity.sender, identity.receiver]
+        named = [id_parts.sender, id_parts.receiver]
     # Clients store nothing for other nodes, and most are about to leave.
     full_nodes = [node.node_id for node in present if not node.is_client]
     chosen = [node_id for node_id in active if node_id in named] if named else full_nodes
-    return [node_id for node_id in chosen if node_id != own]
+    return [node_id for node_id in chosen if node_id != own_node_id]
 
 
 async def _own_account(plane: DataPlane, message_id: str) -> NodeAccount:

@@ -2,6 +2,9 @@
 
 ``Losses`` counts and records each message that was lost here. ``AwaitedOutcomes`` calls back once a message has been
 handled or lost. ``Undeliverable`` drops messages that do not reach an agent here.
+
+Messages are numbered within their *session*, the stream from one node to another. A generated message id is the
+session's *prefix*, followed by the message's number in hexadecimal.
 """
 
 from __future__ import annotations
@@ -15,14 +18,8 @@ from msgspec.structs import replace
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
-from zmesh.messaging.protocol.frames import (
-    Kind,
-    RecordGroup,
-    RefusalReport,
-    encode_failure,
-    record_count,
-    split_interleaved,
-)
+from zmesh.messaging.protocol.control import RefusalReport
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode_failure, record_count, split_interleaved
 from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortened
 
 logger = logging.getLogger("zmesh.data")
@@ -134,6 +131,7 @@ class Losses:
 
 
 def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
+    """Yield the same (first number, record group) pairs, split so that each group has one sender and receiver."""
     for number, record_group in records:
         if record_group.kind is Kind.INTERLEAVED:
             yield from ((number + index, run) for run, index in split_interleaved(record_group))
@@ -204,6 +202,7 @@ class AwaitedOutcomes:
     def report_handled(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
         """Report these messages as handled, except those whose handler is still running, as ``is_open`` says."""
         awaited: Iterable[int] = numbers
+        # Iterate over whichever is shorter: the range, or the awaited messages.
         if len(self.callbacks) < len(numbers):
             awaited = [number for its_origin, number in self.callbacks if its_origin is origin and number in numbers]
         for number in awaited:

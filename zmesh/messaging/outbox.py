@@ -13,7 +13,7 @@ much as the rest of the send. ``Outbox.append`` is the same code as a method, an
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from asyncio import Future
 from collections.abc import Callable
 from copy import copy
@@ -29,17 +29,16 @@ from zmesh.base.limits import (
     INLINE_BYTES,
     LAST_CHUNK_BYTES,
     RECORD_OVERHEAD_BYTES,
-    RESERVE_BYTES,
 )
 from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
-from zmesh.errors import MessageTooLarge, NetworkError
-from zmesh.messaging.protocol.backpressure import FullMailbox, TicketQueue
+from zmesh.errors import MessageTooLarge
+from zmesh.messaging.protocol.backpressure import FullMailbox
+from zmesh.messaging.protocol.control import ControlMessage, encode_control
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,
     TRACEPARENT_CHARS,
-    ControlMessage,
     EncodedRecordGroup,
     Kind,
     MultiTraceRecordGroup,
@@ -47,7 +46,6 @@ from zmesh.messaging.protocol.frames import (
     TracedRecordGroup,
     TraceHeaders,
     checked_progress,
-    encode_control,
     encode_failure,
     of_job,
     trace_of,
@@ -56,156 +54,12 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace
 from zmesh.messaging.validation import SendOptions
-from zmesh.messaging.waiters import WaitingSender, take_waiting_senders
+from zmesh.messaging.waiters import SendQueue, WaitingSender
 
 NORMAL = MessagePriority.NORMAL
 HIGH = MessagePriority.HIGH
 CRITICAL = MessagePriority.CRITICAL
 BYTES = Encoding.BYTES
-
-
-class SendQueue(ABC):
-    """An outbox or a topic: senders append records to it, and wait when its credit is used up.
-
-    ``budget`` is how many bytes may be appended before the next flush: the credit left, or the size of a frame,
-    whichever is less. One number for both keeps the hot path to one comparison. If the budget is not positive, a
-    sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``budget_base`` is the budget before
-    subtracting pending records. Once nothing more can be sent, ``closed`` holds the error, and the budget is 0.
-
-    Waiting senders continue by priority (``PriorityQueue``). HIGH and CRITICAL may overdraw the credit by
-    ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
-    """
-
-    __slots__ = ("_ticket", "budget", "budget_base", "closed", "frame_bytes", "waiters")
-    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
-
-    def __init__(self, room: int) -> None:
-        self.frame_bytes = FRAME_BYTES  # a link makes it larger in a burst
-        self.budget_base = self.budget = min(room, FRAME_BYTES)
-        self.closed: NetworkError | None = None
-        self.waiters: TicketQueue[WaitingSender] = TicketQueue()
-        self._ticket = 0
-
-    @property
-    def pending_bytes(self) -> int:
-        """Bytes appended since the last flush, as estimated for the budget."""
-        return self.budget_base - self.budget
-
-    @property
-    def waiting_senders(self) -> int:
-        """How many sends wait for credit."""
-        return len(self.waiters)
-
-    def refill(self, room: int) -> None:
-        """Set the budget after a flush: ``room`` bytes of credit are left, and nothing is pending."""
-        if self.closed is None:
-            self.budget_base = self.budget = room if room < self.frame_bytes else self.frame_bytes
-
-    def update_credit(self, room: int) -> None:
-        """Set the credit to ``room`` bytes, and wake the senders that now have room.
-
-        ``room`` must ignore the records that were appended since the last flush. This method subtracts them.
-        """
-        if self.closed is None:
-            pending = self.budget_base - self.budget
-            self.budget_base = room if room < self.frame_bytes else self.frame_bytes
-            self.budget = self.budget_base - pending
-            if self.waiters.length:
-                self.wake_waiters(room - pending)
-
-    async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:
-        """Wait until the caller may send ``size`` bytes. Raises the error of ``close`` if that comes first.
-
-        ``mailbox`` is the id of the receiving agent, or None if the record goes to no mailbox. If that agent's mailbox
-        becomes full meanwhile, the caller waits for the mailbox instead, and leaves the credit to other senders.
-        """
-        if self.budget <= 0:
-            await self.wait_in_turn(size, priority, mailbox, 0)
-
-    async def wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
-        """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""
-        while self.budget <= 0:
-            self.check_open()
-            self.flush()
-            if self.budget > 0 or self._take_reserve(priority, size) or self.may_pass(mailbox, is_woken=ticket > 0):
-                return
-            ticket = ticket or self.new_ticket()
-            # A sender may be woken, and find that others have used up the credit. Then it keeps its position in the
-            # queue.
-            await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
-
-    def new_ticket(self) -> int:
-        self._ticket += 1
-        return self._ticket
-
-    def _take_reserve(self, priority: int, size: int) -> bool:
-        """Whether ``size`` bytes of this priority may be appended after a flush that has left no budget."""
-        return priority >= HIGH and self.budget > -RESERVE_BYTES
-
-    def _reserve_left(self, priority: int, room: int) -> int:
-        """How many bytes senders of this urgent priority may append, if other senders leave ``room`` bytes."""
-        return room + RESERVE_BYTES
-
-    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
-        """Whether a message for this agent may be appended without credit."""
-        return False
-
-    async def _wait_for_credit(self, waiter: WaitingSender) -> None:
-        size = waiter.size
-        self.waiters.put(waiter.priority, waiter)
-        self.credit_wanted()
-        try:
-            await waiter.wait()
-        except asyncio.CancelledError:
-            self.wake_waiters(size)  # the next sender gets the room that this one was given
-            raise
-
-    def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        """Remove and return, in order, the senders that wait for ``mailbox`` with a priority higher than ``above``."""
-        return take_waiting_senders(self.waiters, mailbox, above)
-
-    def wake_waiters(self, room: int) -> None:
-        """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
-        waiters = self.waiters
-        if waiters.length and room > 0:
-            room -= self._wake_sender(waiters.choose_first())
-        while waiters and room > 0:
-            room -= self._wake_sender(waiters.choose())
-        for priority in (CRITICAL, HIGH):
-            left = self._reserve_left(priority, room)
-            while left > 0 and waiters.first(priority) is not None:
-                size = self._wake_sender(priority)
-                left -= size
-                room -= size
-
-    def _wake_sender(self, priority: int) -> int:
-        """Wake the first sender of a priority. Returns how many bytes it will send."""
-        waiter = self.waiters.take_from(priority)
-        if waiter.future.done():
-            return 0
-        waiter.future.set_result(None)
-        return waiter.size
-
-    def check_open(self) -> None:
-        """Raise the error that this was closed with, if it was: a new exception each time, with its own traceback."""
-        if self.closed is not None:
-            raise type(self.closed)(*self.closed.args)
-
-    def close(self, error: NetworkError) -> None:
-        """Stop sending. All senders that wait, and all later ones, get ``error``."""
-        self.closed = error
-        self.budget_base = self.budget = 0
-        for waiter in self.waiters.clear():
-            if not waiter.future.done():
-                waiter.future.set_exception(type(error)(*error.args))
-
-    @abstractmethod
-    def flush(self) -> None:
-        """Send everything appended so far, and ``refill``."""
-
-    @abstractmethod
-    def credit_wanted(self) -> None:
-        """Ask for credit for a waiting sender, if nothing else will bring it."""
 
 
 class Route(Struct, eq=False):
@@ -313,21 +167,23 @@ class Outbox(SendQueue):
 
     One-way messages keep their order even across agents. If their routes alternate, they share an INTERLEAVED record
     group, which lists an *address* (receiver, sender, message type) for each message.
+
+    ``budget``, which comes from ``SendQueue``, is the number of bytes that senders may append without waiting.
     """
 
     __slots__ = (
-        "_about",
+        "_about_route",
         "_addresses",
         "_call_soon",
         "_control_route",
+        "_first_unaddressed",
         "_flush_scheduled",
         "_gathered",
         "_gathered_from",
         "_gathering",
-        "_interleaved",
+        "_interleaved_payloads",
         "_lone_request",
         "_open_route",
-        "_unaddressed",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
@@ -352,36 +208,43 @@ class Outbox(SendQueue):
         self._call_soon = loop.call_soon
         self.origin = origin  # Messages from the other side have this origin.
         self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
-        self._flush_scheduled = False
-        # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
-        self._lone_request = 0
-        self._open_route: Route | None = None
-        self._control_route: Route | None = None
-        self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
-        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
-        self._about: Route | None = None  # ``append_about`` reuses its last route.
+
+        # These records wait for the next flush. Senders append to the last record group while its route is *open*.
         self.record_groups: list[RecordGroup] = []
+        self._open_route: Route | None = None
+        self.next_record = 1
+        self._flush_scheduled = False
+        self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
+        # Each of these lists is the column with the same name in the last record group that has such a column.
         self.correlations: list[int] = []
-        # These two lists are the columns of the last record group whose messages have labels.
         self.ids: list[str] = []
         self.timestamps: list[int] = []
-        self.next_record = 1
-        self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
-        # The last INTERLEAVED record group has these payloads and routes. Its records from ``_unaddressed`` on have no
-        # address of their own, and implicitly repeat the last one.
-        self._interleaved: list[bytes] = []
+        # ``append_control`` and ``append_about`` reuse their last routes.
+        self._control_route: Route | None = None
+        self._about_route: Route | None = None
+
+        # The last INTERLEAVED record group has these payloads and routes. Its records from ``_first_unaddressed`` on
+        # have no address of their own, and implicitly repeat the last one.
+        self._interleaved_payloads: list[bytes] = []
         self._addresses: dict[Route, tuple[int, int, int]] = {}
-        self._unaddressed = 0
+        self._first_unaddressed = 0
+
         self.requests: dict[int, OpenRequest] = {}  # These numbered requests await their answers.
+        self.earliest_deadline = inf  # No open request times out earlier.
         # These requests have no numbers yet. There is one list per record group.
         self._gathered: list[list[OpenRequest]] = []
         self._gathered_from = 0  # The first of them gets this number.
         # Each agent maps to the record group that gathers its requests.
         self._gathering: dict[int, _Gathering] = {}
+
+        # The remaining attributes hold what this node has learned from the other side.
+        self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
+        self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
+        self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
         self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
-        self.earliest_deadline = inf  # No open request times out earlier.
         self.times_forgotten = 0  # The other side has dropped its session, and the answers it owed, this many times.
-        self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
+        # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
+        self._lone_request = 0
 
     def set_preamble(self, send: Callable[[], None]) -> None:
         """Call ``send`` once, just before the next record is added, so that ``send`` can add records ahead of it.
@@ -436,7 +299,8 @@ class Outbox(SendQueue):
             self.send_preamble()
         route = request.route
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
-        if not self.requests and not self._gathered:
+        is_only_request = not self.requests and not self._gathered
+        if is_only_request:
             if self._open_route is not None:
                 self.end_record_group()
             record_group = self._add_record_group(route)
@@ -447,6 +311,8 @@ class Outbox(SendQueue):
             self.add_numbered_request(request, self.next_record - 1)
             self.flush_soonest()
             return
+
+        # Gather the request with others for the same agent. Numbers are reserved now, and assigned later.
         gathering = self._gathering.get(route.to_agent)
         if gathering is None or gathering.route is not route:
             if not self._gathered:
@@ -481,11 +347,11 @@ class Outbox(SendQueue):
     def _number_gathered(self) -> None:
         """Number the requests that were gathered, and add their options behind them."""
         number = self._gathered_from
-        known = self.requests
+        open_requests = self.requests
         for requests in self._gathered:
             for request in requests:
                 request.number = number
-                known[number] = request
+                open_requests[number] = request
                 number += 1
         if number < self.next_record:  # The remaining numbers were reserved for options.
             for requests in self._gathered:
@@ -497,10 +363,14 @@ class Outbox(SendQueue):
         """Add the WATCH and CREDIT records of numbered requests that share a route."""
         route = requests[0].route
         for kind in (WATCH, Kind.CREDIT):
-            found = {each.number: payload for each in requests for option, payload in each.options if option is kind}
-            if found:
+            payloads: dict[int, bytes] = {}  # The key is the request's number.
+            for request in requests:
+                for option, payload in request.options:
+                    if option is kind:
+                        payloads[request.number] = payload
+            if payloads:
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
-                self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
+                self.record_groups.append(RecordGroup(kind, *fields, 0, list(payloads.values()), list(payloads)))
 
     def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int = CRITICAL) -> None:
         """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits.
@@ -535,7 +405,7 @@ class Outbox(SendQueue):
         """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
         self.end_record_group()
         self._control_route = None
-        self._about = None
+        self._about_route = None
         self.origin = copy(self.origin)
         self.origin.outbox = None
 
@@ -552,11 +422,11 @@ class Outbox(SendQueue):
     ) -> None:
         if self.closed is not None:
             return
-        route = self._about
+        route = self._about_route
         fields = (kind, to_agent, from_agent, priority)
         if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != fields:
             message_type = MessageType.RESPONSE if kind is Kind.PROGRESS else MessageType.QUERY
-            route = self._about = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
+            route = self._about_route = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
         self.append(route, payload, number)
 
     def refuses_answer(self, route: Route, size: int, correlation: int, max_bytes: int) -> bool:
@@ -574,22 +444,26 @@ class Outbox(SendQueue):
         """
         if self.preamble is not None and route.kind is not Kind.STATE:
             self.send_preamble()
-        if (before := self._open_route) is not None:
-            shared = before.payloads
-            before.payloads = None
+
+        # Close the open route. If the new route can share its record group, that saves a header.
+        previous = self._open_route
+        if previous is not None:
+            shared = previous.payloads
+            previous.payloads = None
             # This is the hot path for alternating routes. It applies if ``_interleave`` has accepted this route before,
             # and every record of the open group already has its own address.
-            if shared is self._interleaved and route in self._addresses and self.next_record == self._unaddressed:
+            is_known_route = shared is self._interleaved_payloads and route in self._addresses
+            if is_known_route and self.next_record == self._first_unaddressed:
                 self.correlations += self._addresses[route]
-                self._unaddressed += 1
+                self._first_unaddressed += 1
                 self._open_route = route
                 route.payloads = shared
-                return self._interleaved
+                return self._interleaved_payloads
             if type(route.trace) is UnsampledTrace:
-                shared = self._extend_record_group(before, route)
+                shared = self._extend_record_group(previous, route)
                 if shared is not None:
                     return shared
-            elif route.kind is MESSAGE and before.kind is MESSAGE and self.takes_interleaved:
+            elif route.kind is MESSAGE and previous.kind is MESSAGE and self.takes_interleaved:
                 shared = self._interleave(route)
                 if shared is not None:
                     return shared
@@ -615,14 +489,14 @@ class Outbox(SendQueue):
         payloads = record_group.payloads
         addresses = self.correlations
         # This many records have implicitly repeated the last address, which must now be written out for them.
-        repeats = self.next_record - self._unaddressed
+        repeats = self.next_record - self._first_unaddressed
         if repeats:
             if repeats >= MAX_INTERLEAVED_RUN:
                 return None
             addresses += addresses[-ADDRESS_FIELDS:] * repeats
         self._addresses[route] = route.to_agent, route.from_agent, int(route.message_type)
         addresses += self._addresses[route]
-        self._unaddressed = self.next_record + 1
+        self._first_unaddressed = self.next_record + 1
         route.payloads = payloads
         self._open_route = route
         return payloads
@@ -639,9 +513,9 @@ class Outbox(SendQueue):
         ):
             return False
         self.correlations = [record_group.to_agent, record_group.from_agent, record_group.message_type]
-        self._interleaved = record_group.payloads
+        self._interleaved_payloads = record_group.payloads
         self._addresses.clear()
-        self._unaddressed = self.next_record - len(record_group.payloads) + 1
+        self._first_unaddressed = self.next_record - len(record_group.payloads) + 1
         record_group.kind = INTERLEAVED
         record_group.correlations = self.correlations
         return True
@@ -673,17 +547,18 @@ class Outbox(SendQueue):
         return record_group.payloads
 
     def _add_record_group(self, route: Route) -> RecordGroup:
+        """Append an empty record group, of the smallest class that has all the fields that the route needs."""
         kind = route.kind
         trace = route.trace
-        make: Any = RecordGroup
+        group_class: Any = RecordGroup
         if route.encoding is not BYTES:
-            make = EncodedRecordGroup
+            group_class = EncodedRecordGroup
         elif trace is not None:
-            make = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
-        record_group = make(
+            group_class = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
+        record_group = group_class(
             kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
         )
-        if make is EncodedRecordGroup:
+        if group_class is EncodedRecordGroup:
             record_group.encoding = route.encoding
         if route.is_job_work:
             record_group = of_job(record_group)
@@ -715,8 +590,8 @@ class Outbox(SendQueue):
             self._number_gathered()
         record_groups = self.record_groups
         self.record_groups = []
-        if self._interleaved:  # An idle link must not keep these payloads alive.
-            self._interleaved = []
+        if self._interleaved_payloads:  # An idle link must not keep these payloads alive.
+            self._interleaved_payloads = []
             self._addresses.clear()
         return record_groups
 

@@ -147,10 +147,10 @@ class SendPacer:
         # Idle time is measured from this moment. Sends, flushes and the end of a batching period all reset it.
         self._active_at = -inf
         # This is the time of the first flush since the event loop last ran, or infinity if there was none.
-        self._held_since = inf
+        self._loop_blocked_since = inf
         # This is the idle time between the previous send and the current send.
         self._pause_s = 0.0
-        self._connect_by = -inf
+        self._connect_deadline = -inf
         self._timer = ThreadTimer(self._end_batching, "zmesh-pacer")
         runtime.on_close.append(self._timer.close)
         senders.add(self)
@@ -168,52 +168,53 @@ class SendPacer:
         now = self._clock()
         self._pause_s = now - self._active_at
         self._active_at = now
-        limit = MAX_TOKENS if self._held_since == inf else MAX_BLOCKED_TOKENS
+        limit = MAX_TOKENS if self._loop_blocked_since == inf else MAX_BLOCKED_TOKENS
         if self._tokens < limit:
             self._tokens = min(limit, self._tokens + self._pause_s / TOKEN_S)
         if self._tokens < 1:
-            return not self._start_batching()
+            is_batching = self._start_batching()
+            return not is_batching
         self._tokens -= 1
         return True
 
     async def flush(self, result: T) -> T:
         """Send everything that is queued, and return ``result``. Yields to the event loop if sending requires that."""
-        began = self._active_at
+        send_began_at = self._active_at
         for flush in self.on_flush:
             flush()
         self._links.flush()
         now = self._clock()
-        held_s = now - self._held_since
-        is_blocking = held_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
-        is_handler = OVERDRAWN.get() is not None
+        blocked_s = now - self._loop_blocked_since
+        is_blocking = blocked_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
+        is_handler = OVERDRAWN.get() is not None  # This context variable is set only in handlers.
         # A new connection makes progress only while the event loop runs. A handler waits for one only if it is
         # blocking.
-        if (is_blocking or not is_handler) and self._links.is_connecting(now - MAX_WAIT_S, began):
-            await self._wait_for_connections(now, began)
+        if (is_blocking or not is_handler) and self._links.is_connecting(now - MAX_WAIT_S, send_began_at):
+            await self._wait_for_connections(now, send_began_at)
         # If the sender has kept the event loop from running for too long, let the node do its pending work.
-        if (is_blocking and not is_handler) or held_s >= LATE_YIELD_AFTER_S:
+        if (is_blocking and not is_handler) or blocked_s >= LATE_YIELD_AFTER_S:
             until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
             for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)
             await self._wait_while(self._links.is_transmitting, until)
         self._active_at = self._clock()
-        if self._held_since == inf:
-            self._held_since = self._active_at
+        if self._loop_blocked_since == inf:
+            self._loop_blocked_since = self._active_at
             self._loop.call_soon(self._on_tick)
         return result
 
     async def _wait_for_connections(self, now: float, began: float) -> None:
         """Wait briefly for the new connections that the current send needs."""
-        if now > self._connect_by + CONNECT_INTERVAL_S:
-            self._connect_by = now + MAX_WAIT_S
-        await self._wait_while(lambda: self._links.is_connecting(now - MAX_WAIT_S, began), self._connect_by)
+        if now > self._connect_deadline + CONNECT_INTERVAL_S:
+            self._connect_deadline = now + MAX_WAIT_S
+        await self._wait_while(lambda: self._links.is_connecting(now - MAX_WAIT_S, began), self._connect_deadline)
 
     async def _wait_while(self, condition: Callable[[], bool], until: float) -> None:
         while self._clock() + POLL_S < until and condition():  # noqa: ASYNC110  # The waits are rare and short.
             await asyncio.sleep(POLL_S)
 
     def _on_tick(self) -> None:
-        self._held_since = inf
+        self._loop_blocked_since = inf
 
     def _start_batching(self) -> bool:
         """Start a batching period. Returns False if the timer thread that would end the period cannot be started."""
@@ -241,6 +242,7 @@ class SendPacer:
             sender = asyncio.current_task(self._loop) if pace.points >= START_POINTS else None
             self._loop.call_soon(self._end_dense_tick, queue, sender)
             return
+        # The frame is not dense. That costs the queue one point, or all of them if its stream has ended.
         if pace.points > 0:
             pace.points = pace.points - 1 if gap_s < STREAM_END_S else 0
         pace.flushed_at = now

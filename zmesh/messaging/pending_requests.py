@@ -108,6 +108,7 @@ class OpenRequests:
         self._statistics = statistics
         # These outboxes may have requests with a deadline, so ``expire`` checks them.
         self._outboxes: dict[Outbox, None] = {}
+        # A request is *followed* if it receives progress reports, keepalives or stream items before its reply.
         self._followed: dict[OpenRequest, FollowedRequest] = {}
         # This maps the ``asyncio.Timeout`` of each pending ``unless_dead`` call to that call's outbox. To abort a call,
         # ``fail`` replaces the outbox with an error and triggers the timeout.
@@ -275,6 +276,7 @@ class OpenRequests:
         """Build the ``RequestTimeout`` for a request that has reached its idle timeout or its overall deadline."""
         if self.clock() < followed.until:
             ended_at, stall_s = self._stall
+            # A long, recent stall of this process is a likelier cause than a silent agent.
             if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
                 return RequestTimeout(
                     f"this process was stalled for {stall_s:.1f} s, so it received nothing from agent {to} within "
@@ -304,12 +306,13 @@ class OpenRequests:
         """
         now = self.clock()
         followed = None
-        last = -1
+        previous_number = -1
         is_item = record_group.kind is ITEM
         for number, payload in zip(record_group.correlations or (), record_group.payloads, strict=True):
-            if number != last:
+            # Consecutive records usually belong to one request, which is looked up only once.
+            if number != previous_number:
                 request = outbox.requests.get(number)
-                last = number
+                previous_number = number
                 followed = None if request is None else self._followed.get(request)
                 if request is not None and followed is not None:
                     # Restart the idle timeout.
@@ -406,6 +409,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     ttl_ms = (wanted_ms + step - 1) // step * step
     if ttl_ms > MAX_TTL_MS:
         return 0, LONGEST_S, inf
+    # Find the distance to the next smaller TTL, which is shorter if ``ttl_ms`` is a power of two.
     step = 1 << max(0, (ttl_ms - 1).bit_length() - 5)
     return ttl_ms, (ttl_ms - step) / 1000, ttl_ms / 1000
 

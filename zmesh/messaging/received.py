@@ -40,23 +40,21 @@ def received_messages(
     priority = PRIORITIES[record_group.priority]
     payloads = record_group.payloads
     if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
-        return iter(
-            (
-                ReceivedMessage(
-                    record_group.from_agent,
-                    record_group.to_agent,
-                    payloads[0],
-                    message_type,
-                    timestamp,
-                    record_group.ttl_ms,
-                    priority,
-                    f"{origin.id_prefix}{first:x}",
-                    record_group.encoding,
-                    origin,
-                    first,
-                ),
-            )
+        # A single message is built directly, which needs no iterator for each column.
+        message = ReceivedMessage(
+            record_group.from_agent,
+            record_group.to_agent,
+            payloads[0],
+            message_type,
+            timestamp,
+            record_group.ttl_ms,
+            priority,
+            f"{origin.id_prefix}{first:x}",
+            record_group.encoding,
+            origin,
+            first,
         )
+        return iter((message,))
     return map(
         ReceivedMessage,
         repeat(record_group.from_agent),
@@ -112,7 +110,7 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
     from_agent = record_group.from_agent
     to_agent = record_group.to_agent
     priority = PRIORITIES[record_group.priority]
-    kind = MessageType.BROADCAST
+    message_type = MessageType.BROADCAST
     ids = message_ids(origin.id_prefix, first, len(record_group.payloads))
     head = b""
     group = ""
@@ -121,17 +119,17 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
         # Most messages have the same head as the previous one, which need not be parsed again.
         if not (head and payload.startswith(head)):
             name, _, content = payload.partition(b"\0")
-            # The key ends at ``end``. If the head is truncated, the message gets an empty payload.
-            end = 1 + content[0] if content else 0
+            # The key ends at ``key_end``. If the head is truncated, the message gets an empty payload.
+            key_end = 1 + content[0] if content else 0
             group = name.decode("utf-8", "replace")
-            key = content[1:end].decode("utf-8", "replace")
-            head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
+            key = content[1:key_end].decode("utf-8", "replace")
+            head = payload[: len(name) + 1 + key_end] if 0 < key_end <= len(content) else b""
         content = payload[len(head) :] if head else b""
         yield ReceivedMessage(
             from_agent,
             to_agent,
             content,
-            kind,
+            message_type,
             timestamp,
             0,
             priority,

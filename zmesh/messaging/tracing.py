@@ -137,7 +137,7 @@ class Tracing:
         # While ``is_on``, this returns a true value if a message sent now may get a span, or may belong to a trace.
         self.applies: Callable[[], object] = lambda: False
         self._node_id = node_id
-        self._is_missing = False  # OpenTelemetry's API is not installed.
+        self._is_api_missing = False  # OpenTelemetry's API is not installed.
         self._tracer: Tracer | None = None
         self._follows_parents = False  # The sampler drops every span whose parent is not sampled.
         # These cache the contexts of the last message sent, and of the last one received.
@@ -159,11 +159,11 @@ class Tracing:
 
     def follow(self, headers: TraceHeaders = NO_TRACE) -> None:
         """Start to pass on traces, because a traced message has arrived. ``CLASSES_HEADER`` alone is no trace."""
-        if not self.is_on and not self._is_missing and list(headers) != [CLASSES_HEADER]:
+        if not self.is_on and not self._is_api_missing and list(headers) != [CLASSES_HEADER]:
             try:
                 _import_api()
             except ImportError:
-                self._is_missing = True
+                self._is_api_missing = True
             else:
                 self.is_on = True
                 # The current context is empty, and therefore false, outside of any trace.
@@ -183,10 +183,10 @@ class Tracing:
             return _headers_of(span, otel_context, UnsampledTrace)
         if not otel_context:
             return None
-        known = self._sending_in(otel_context)
-        if known.headers is None:
-            known.headers = _headers_of(trace.get_current_span(otel_context), otel_context)
-        return known.headers
+        cached = self._context_for_sending(otel_context)
+        if cached.headers is None:
+            cached.headers = _headers_of(trace.get_current_span(otel_context), otel_context)
+        return cached.headers
 
     def event_headers(self, classes: str) -> TraceHeaders | None:
         """Like ``headers``, with the classes of a typed event if they fit."""
@@ -195,27 +195,28 @@ class Tracing:
             return headers
         return headers | {CLASSES_HEADER: classes} if headers else classes_header(classes)
 
-    def _sending_in(self, otel_context: Context) -> TraceContext:
-        known = self._sending
-        if known is None or known.otel_context is not otel_context:
-            known = self._sending = TraceContext(
+    def _context_for_sending(self, otel_context: Context) -> TraceContext:
+        """Return the ``TraceContext`` for messages sent in this context. The last one is cached."""
+        cached = self._sending
+        if cached is None or cached.otel_context is not otel_context:
+            cached = self._sending = TraceContext(
                 otel_context, None, self._is_dropped(trace.get_current_span(otel_context))
             )
-        return known
+        return cached
 
     def _is_dropped(self, parent: Span) -> bool:
         """Whether the sampler is certain to drop every child span of ``parent``."""
         if not self._follows_parents or parent.is_recording():
             return False
-        found = parent.get_span_context()
-        return found.is_valid and not found.trace_flags & SAMPLED
+        span_context = parent.get_span_context()
+        return span_context.is_valid and not span_context.trace_flags & SAMPLED
 
     def begin(self, operation: str, to: Destination, from_agent: int, payload: object) -> Span | None:
         """The span of something that is sent now, if it needs one. The caller must end it."""
         if self._tracer is None:
             return None
         otel_context = _current_context()
-        if otel_context and self._sending_in(otel_context).is_dropped:
+        if otel_context and self._context_for_sending(otel_context).is_dropped:
             return None
         # By OpenTelemetry's conventions, a client waits for an answer, and a producer does not.
         kind = _CLIENT if operation in ("request", "stream") else _PRODUCER
@@ -228,7 +229,7 @@ class Tracing:
         with TraceScope(_with_span(span, _current_context()), span):
             receipt = await sending
             if span.is_recording():
-                self._sent(span, receipt.message_id)
+                self._set_message_id(span, receipt.message_id)
             return receipt
 
     def request(self, to: Destination, from_agent: int, payload: object) -> AbstractContextManager[None]:
@@ -256,9 +257,9 @@ class Tracing:
 
     def request_sent(self, message_id: str) -> None:
         """Record the id of the request, or the request for a stream, that the current span is about."""
-        self._sent(trace.get_current_span(), message_id)
+        self._set_message_id(trace.get_current_span(), message_id)
 
-    def _sent(self, span: Span, message_id: str) -> None:
+    def _set_message_id(self, span: Span, message_id: str) -> None:
         span.set_attribute("messaging.message.id", message_id)
         self._remember(message_id, span)
 
@@ -268,7 +269,7 @@ class Tracing:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
         if headers is OWN_TRACES:
             return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
-        known = self._received_with(headers)
+        known = self._context_for_receiving(headers)
         return TraceScope(known.otel_context) if known.is_dropped or self._tracer is None else None
 
     def enter(self, message: AgentMessage) -> None:
@@ -280,10 +281,10 @@ class Tracing:
         headers = message.trace_headers
         if self._tracer is None and not headers:
             return NO_SCOPE
-        known = self._received_with(headers)
-        span = self._received("process", message, known, is_request=is_request)
+        parent = self._context_for_receiving(headers)
+        span = self._start_receiving_span("process", message, parent, is_request=is_request)
         return (
-            TraceScope(known.otel_context) if span is None else TraceScope(_with_span(span, known.otel_context), span)
+            TraceScope(parent.otel_context) if span is None else TraceScope(_with_span(span, parent.otel_context), span)
         )
 
     def read(self, message: AgentMessage | None) -> None:
@@ -300,26 +301,27 @@ class Tracing:
         if not (headers or self.applies()):
             return
         _BEFORE_READING.set(_current_context())
-        known = self._received_with(headers)
-        span = self._received("receive", message, known, is_request=False)
+        parent = self._context_for_receiving(headers)
+        span = self._start_receiving_span("receive", message, parent, is_request=False)
         if span is not None:
             span.end()
-            context.attach(_with_span(span, known.otel_context))
+            context.attach(_with_span(span, parent.otel_context))
         else:
-            context.attach(known.otel_context)
+            context.attach(parent.otel_context)
 
-    def _received_with(self, headers: TraceHeaders) -> TraceContext:
-        known = self._receiving
-        if known is None or known.headers != headers:
-            if (found := _lone_parent(headers)) is None:
+    def _context_for_receiving(self, headers: TraceHeaders) -> TraceContext:
+        """Return the ``TraceContext`` for messages that arrive with these headers. The last one is cached."""
+        cached = self._receiving
+        if cached is None or cached.headers != headers:
+            if (found := _parse_sole_traceparent(headers)) is None:
                 otel_context = _context_of(headers)
                 is_dropped = self._is_dropped(trace.get_current_span(otel_context))
             else:
                 otel_context = context.Context({_SPAN_KEY: _unread_span(headers)})
                 _, _, flags = found.groups()
                 is_dropped = self._follows_parents and not int(flags, 16) & SAMPLED
-            known = self._receiving = TraceContext(otel_context, headers, is_dropped)
-        return known
+            cached = self._receiving = TraceContext(otel_context, headers, is_dropped)
+        return cached
 
     def failed(self, error: BaseException) -> None:
         """Record the exception that the handler of the current span has raised."""
@@ -368,23 +370,25 @@ class Tracing:
         return self._traces.get(message_id, "")
 
     def _remember(self, message_id: str, span: Span) -> None:
-        found = span.get_span_context()
-        if found.is_valid and found.trace_flags.sampled:
-            self._traces[message_id] = trace.format_trace_id(found.trace_id)
+        span_context = span.get_span_context()
+        if span_context.is_valid and span_context.trace_flags.sampled:
+            self._traces[message_id] = trace.format_trace_id(span_context.trace_id)
             if len(self._traces) > MAX_REMEMBERED:
                 self._traces.popitem(last=False)
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
-    def _received(self, operation: str, message: AgentMessage, known: TraceContext, *, is_request: bool) -> Span | None:
-        if self._tracer is None or known.is_dropped:
+    def _start_receiving_span(
+        self, operation: str, message: AgentMessage, parent: TraceContext, *, is_request: bool
+    ) -> Span | None:
+        if self._tracer is None or parent.is_dropped:
             return None
         to = message.group if message.group is not None else message.to_agent
         kind = _SERVER if is_request else _CONSUMER
-        span = self._start(operation, operation, to, kind, message.payload, known.otel_context, message.from_agent)
+        span = self._start(operation, operation, to, kind, message.payload, parent.otel_context, message.from_agent)
         if span is not None and span.is_recording():
             span.set_attribute("zmesh.from_node", message.sender_node or self._node_id)
-            self._sent(span, message.message_id)
+            self._set_message_id(span, message.message_id)
         return span
 
     def _start(
@@ -457,19 +461,21 @@ def _import_api() -> None:
     global context, propagate, trace
     from opentelemetry import context, propagate, trace
 
-    _look_up()
+    _bind_api_names()
 
 
 @cache
-def _look_up() -> None:
+def _bind_api_names() -> None:
     """Look up once what each message needs."""
     # These globals take the place of imports.
     global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
+    # OpenTelemetry keeps its context variable private, but the token of ``attach`` refers to it.
     token = context.attach(context.get_current())
     context.detach(token)
     variable = getattr(token, "var", None)
     # ``get_current`` only reads this context variable, but its two Python calls would make each message 10 % slower.
     _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current
+    # The key is private too. It is the only key of an empty context to which a span was added.
     (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
     kinds = trace.SpanKind
     _CLIENT = kinds.CLIENT
@@ -516,14 +522,18 @@ def _is_w3c(propagator: TextMapPropagator) -> bool:
 
 
 def _headers_of(span: Span, otel_context: Context, if_unsampled: type[TraceHeaders] = dict) -> TraceHeaders | None:
-    found = span.get_span_context()
-    if not found.is_valid:
+    """Return the headers that continue a span's trace, or None for an invalid span.
+
+    If they consist only of an unsampled ``traceparent``, they are an instance of ``if_unsampled``.
+    """
+    span_context = span.get_span_context()
+    if not span_context.is_valid:
         return None
     # The shortcut applies only if the context has no baggage or other values.
     has_only_span = len(otel_context) == (1 if _SPAN_KEY in otel_context else 0)
-    if has_only_span and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
-        flags = found.trace_flags
-        parent = "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, flags)  # noqa: UP031  # twice as fast
+    if has_only_span and not span_context.trace_state and _is_w3c(propagate.get_global_textmap()):
+        flags = span_context.trace_flags
+        parent = "00-%032x-%016x-%02x" % (span_context.trace_id, span_context.span_id, flags)  # noqa: UP031  # twice as fast
         return {"traceparent": parent} if flags & SAMPLED else if_unsampled(traceparent=parent)
     headers: TraceHeaders = {}
     propagate.inject(headers, _with_span(span, otel_context))
@@ -539,7 +549,7 @@ def classes_header(classes: str) -> TraceHeaders | None:
     return {CLASSES_HEADER: classes} if classes else None
 
 
-def _lone_parent(headers: Mapping[str, str]) -> re.Match[str] | None:
+def _parse_sole_traceparent(headers: Mapping[str, str]) -> re.Match[str] | None:
     """Parse the ``traceparent`` if it is the only header, and the default propagators are in use."""
     if len(headers) != 1:
         return None
@@ -550,7 +560,8 @@ def _lone_parent(headers: Mapping[str, str]) -> re.Match[str] | None:
 
 
 def _context_of(headers: Mapping[str, str]) -> Context:
-    if (found := _lone_parent(headers)) is None:
+    """Return an OpenTelemetry context whose current span is the remote parent that the headers describe."""
+    if (found := _parse_sole_traceparent(headers)) is None:
         return propagate.extract(headers, context.Context()) if headers else context.Context()
     trace_id, span_id, flags = found.groups()
     parent = trace.SpanContext(int(trace_id, 16), int(span_id, 16), True, trace.TraceFlags(int(flags, 16)))

@@ -1,15 +1,28 @@
-"""Tasks that wait on an outbox or a topic: for credit, for a full mailbox, for a lock or for an acknowledgement."""
+"""Tasks that wait on an outbox or a topic: for credit, for a full mailbox, for a lock or for an acknowledgement.
+
+*Credit* is the number of bytes that a receiver still accepts. ``SendQueue``, the base class of outboxes and topics,
+makes senders wait when it runs out. ``AckWaiters`` wakes the tasks whose messages have arrived, and ``PriorityLock``
+lets one large message at a time be sent in chunks.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from itertools import count
+from typing import Any, ClassVar
 
+from zmesh.base.limits import FRAME_BYTES, RESERVE_BYTES
+from zmesh.base.model import MessagePriority
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import NetworkError
-from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue
+from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
+
+NORMAL = MessagePriority.NORMAL
+HIGH = MessagePriority.HIGH
+CRITICAL = MessagePriority.CRITICAL
 
 
 class WaitingSender:
@@ -58,6 +71,150 @@ def wake_all(waiters: Iterable[WaitingSender]) -> None:
     for waiter in waiters:
         if not waiter.future.done():
             waiter.future.set_result(None)
+
+
+class SendQueue(ABC):
+    """An outbox or a topic: senders append records to it, and wait when its credit is used up.
+
+    ``budget`` is how many bytes may be appended before the next flush: the credit left, or the size of a frame,
+    whichever is less. One number for both keeps the hot path to one comparison. If the budget is not positive, a
+    sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``budget_base`` is the budget before
+    subtracting pending records. Once nothing more can be sent, ``closed`` holds the error, and the budget is 0.
+
+    Waiting senders continue by priority (``PriorityQueue``). HIGH and CRITICAL may overdraw the credit by
+    ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
+    """
+
+    __slots__ = ("_ticket", "budget", "budget_base", "closed", "frame_bytes", "waiters")
+    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # See ``Origin`` in ``outbox.py``.
+
+    def __init__(self, room: int) -> None:
+        self.frame_bytes = FRAME_BYTES  # A link raises this limit in a burst.
+        self.budget_base = self.budget = min(room, FRAME_BYTES)
+        self.closed: NetworkError | None = None
+        self.waiters: TicketQueue[WaitingSender] = TicketQueue()
+        self._ticket = 0
+
+    @property
+    def pending_bytes(self) -> int:
+        """Bytes appended since the last flush, as estimated for the budget."""
+        return self.budget_base - self.budget
+
+    @property
+    def waiting_senders(self) -> int:
+        """How many sends wait for credit."""
+        return len(self.waiters)
+
+    def refill(self, room: int) -> None:
+        """Set the budget after a flush: ``room`` bytes of credit are left, and nothing is pending."""
+        if self.closed is None:
+            self.budget_base = self.budget = room if room < self.frame_bytes else self.frame_bytes
+
+    def update_credit(self, room: int) -> None:
+        """Set the credit to ``room`` bytes, and wake the senders that now have room.
+
+        ``room`` must ignore the records that were appended since the last flush. This method subtracts them.
+        """
+        if self.closed is None:
+            pending = self.budget_base - self.budget
+            self.budget_base = room if room < self.frame_bytes else self.frame_bytes
+            self.budget = self.budget_base - pending
+            if self.waiters.length:
+                self.wake_waiters(room - pending)
+
+    async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:
+        """Wait until the caller may send ``size`` bytes. Raises the error of ``close`` if that comes first.
+
+        ``mailbox`` is the id of the receiving agent, or None if the record goes to no mailbox. If that agent's mailbox
+        becomes full meanwhile, the caller waits for the mailbox instead, and leaves the credit to other senders.
+        """
+        if self.budget <= 0:
+            await self.wait_in_turn(size, priority, mailbox, 0)
+
+    async def wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
+        """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""
+        while self.budget <= 0:
+            self.check_open()
+            self.flush()
+            if self.budget > 0 or self._take_reserve(priority, size) or self.may_pass(mailbox, is_woken=ticket > 0):
+                return
+            ticket = ticket or self.new_ticket()
+            # A sender may be woken, and find that others have used up the credit. Then it keeps its position in the
+            # queue.
+            await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
+
+    def new_ticket(self) -> int:
+        self._ticket += 1
+        return self._ticket
+
+    def _take_reserve(self, priority: int, size: int) -> bool:
+        """Whether ``size`` bytes of this priority may be appended after a flush that has left no budget."""
+        return priority >= HIGH and self.budget > -RESERVE_BYTES
+
+    def _reserve_left(self, priority: int, room: int) -> int:
+        """How many bytes senders of this urgent priority may append, if other senders leave ``room`` bytes."""
+        return room + RESERVE_BYTES
+
+    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
+        """Whether a message for this agent may be appended without credit."""
+        return False
+
+    async def _wait_for_credit(self, waiter: WaitingSender) -> None:
+        size = waiter.size
+        self.waiters.put(waiter.priority, waiter)
+        self.credit_wanted()
+        try:
+            await waiter.wait()
+        except asyncio.CancelledError:
+            self.wake_waiters(size)  # The next sender gets the room that this one was given.
+            raise
+
+    def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
+        """Remove and return, in order, the senders that wait for ``mailbox`` with a priority higher than ``above``."""
+        return take_waiting_senders(self.waiters, mailbox, above)
+
+    def wake_waiters(self, room: int) -> None:
+        """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
+        waiters = self.waiters
+        if waiters.length and room > 0:
+            room -= self._wake_sender(waiters.choose_first())
+        while waiters and room > 0:
+            room -= self._wake_sender(waiters.choose())
+        for priority in (CRITICAL, HIGH):
+            left = self._reserve_left(priority, room)
+            while left > 0 and waiters.first(priority) is not None:
+                size = self._wake_sender(priority)
+                left -= size
+                room -= size
+
+    def _wake_sender(self, priority: int) -> int:
+        """Wake the first sender of a priority. Returns how many bytes it will send."""
+        waiter = self.waiters.take_from(priority)
+        if waiter.future.done():
+            return 0
+        waiter.future.set_result(None)
+        return waiter.size
+
+    def check_open(self) -> None:
+        """Raise the error that this was closed with, if it was: a new exception each time, with its own traceback."""
+        if self.closed is not None:
+            raise type(self.closed)(*self.closed.args)
+
+    def close(self, error: NetworkError) -> None:
+        """Stop sending. All senders that wait, and all later ones, get ``error``."""
+        self.closed = error
+        self.budget_base = self.budget = 0
+        for waiter in self.waiters.clear():
+            if not waiter.future.done():
+                waiter.future.set_exception(type(error)(*error.args))
+
+    @abstractmethod
+    def flush(self) -> None:
+        """Send everything appended so far, and ``refill``."""
+
+    @abstractmethod
+    def credit_wanted(self) -> None:
+        """Ask for credit for a waiting sender, if nothing else will bring it."""
 
 
 class AckWaiters:

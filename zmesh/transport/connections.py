@@ -98,6 +98,7 @@ class PeerTransport:
         self._disconnected = disconnected
         self._address = PeerAddress("", b"")
         self._peer_fingerprint = ""
+        # ``_direct`` is set from the start of an attempt. It carries frames only once ``_uses_direct`` is true.
         self._direct: UnixConnection | TlsConnection | None = None
         self.send = self._dealer.send
         self._uses_direct = False
@@ -134,12 +135,12 @@ class PeerTransport:
         self._address = address
         self._peer_fingerprint = fingerprint_of(address.curve_public)
         self._retry_s = RETRY.first_s
-        is_tried = self._try_direct()
-        if not is_tried:
+        is_trying_direct = self._try_direct()
+        if not is_trying_direct:
             self._dealer.open(address.endpoint, address.curve_public, address.path)
         self.is_open = True
         self._opened[self._peer_fingerprint] = self
-        if not is_tried:
+        if not is_trying_direct:
             self._try_again_later()
         elif self._last_direct_attempt_failed:
             # The direct connection failed last time, perhaps because of a firewall. Open ZeroMQ now instead of waiting
@@ -163,7 +164,8 @@ class PeerTransport:
         public_key = self._address.curve_public
         tls = self._address.tls
         path = self._address.path
-        callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
+        # These run when the peer accepts the connection, when it has read the marker, and when the connection ends.
+        callbacks = (self._handle_welcome, self._dealer.close, self._direct_ended)
         fallback_s = max(UNIX_FALLBACK_S, self._least_wait_s)
         if self._may_use_unix:
             # Connecting fails if the peer is on another machine, or belongs to another user.
@@ -217,7 +219,7 @@ class PeerTransport:
             self._timer = self._loop.call_later(self._retry_s, self._try_again)
             self._retry_s = RETRY.longer(self._retry_s)
 
-    def _welcomed(self) -> None:
+    def _handle_welcome(self) -> None:
         """Switch to the direct connection, which the peer has just accepted."""
         direct = self._direct
         if direct is None:
@@ -225,7 +227,7 @@ class PeerTransport:
         self._stop_timer()
         self._last_direct_attempt_failed = False
         if self._dealer.is_connected:
-            marker = random.getrandbits(63) | 1
+            marker = random.getrandbits(63) | 1  # A marker must not be 0, which means "no marker".
             if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
                 self._direct_ended()
                 return
@@ -475,7 +477,7 @@ class ChosenSubscription:
         self._try_unix()
         if self._unix is None:
             try:
-                self._use_socket()
+                self._use_zeromq()
             except OSError:
                 self.close()  # Otherwise its retry would open a connection that nobody closes.
                 raise
@@ -508,12 +510,12 @@ class ChosenSubscription:
     def _try_unix(self) -> None:
         try:
             key = self._address.curve_public
-            callbacks = (self._welcomed, _ignore, self._ended)
+            callbacks = (self._handle_welcome, _ignore, self._unix_ended)
             self._unix = UnixConnection(self._loop, self._keys, key, *callbacks, sends_frames=False)
         except OSError:
             self._try_again_later()
         else:
-            self._timer = self._loop.call_later(self._fallback_s, self._use_socket_if_possible)
+            self._timer = self._loop.call_later(self._fallback_s, self._use_zeromq_if_possible)
 
     def _try_again_later(self) -> None:
         self._timer = self._loop.call_later(self._retry_s, self._try_again)
@@ -522,9 +524,10 @@ class ChosenSubscription:
     def _try_again(self) -> None:
         self._try_unix()
         if self._unix is None:
-            self._use_socket_if_possible()
+            self._use_zeromq_if_possible()
 
-    def _welcomed(self) -> None:
+    def _handle_welcome(self) -> None:
+        """Move all subscriptions to the Unix socket, which the publisher has just accepted."""
         if self._timer is not None:
             self._timer.cancel()
         if self._unix is not None:
@@ -540,25 +543,25 @@ class ChosenSubscription:
         self._heard[self._address.curve_public] = None
         self._received(data)
 
-    def _ended(self) -> None:
+    def _unix_ended(self) -> None:
         self._unix = None
         self._is_unix_accepted = False
         if self._timer is not None:
             self._timer.cancel()
-        self._use_socket_if_possible()
+        self._use_zeromq_if_possible()
         self._try_again_later()
 
-    def _use_socket(self) -> None:
+    def _use_zeromq(self) -> None:
         """Subscribe over ZeroMQ. Raises ``NoMoreFiles``."""
         if self._socket is None:
             self._socket = self._new_socket()
             for topic in self._topics:
                 self._socket.subscribe(topic)
 
-    def _use_socket_if_possible(self) -> None:
+    def _use_zeromq_if_possible(self) -> None:
         # This fails if there are too many open files. ``_try_again`` then retries later.
         with suppress(OSError):
-            self._use_socket()
+            self._use_zeromq()
 
 
 def _ignore() -> None:

@@ -65,7 +65,9 @@ class ZapClient:
         self._asked += 1
         number = self._asked.to_bytes(8)
         self._waiting[number] = answered
-        question = (b"", ZAP_VERSION, number, ZAP_DOMAINS[2].encode(), address.encode(), b"", b"CURVE", public_key)
+        _, _, data_domain, _ = ZAP_DOMAINS
+        # ZeroMQ RFC 27 defines these frames. The two empty ones are the delimiter and the routing id.
+        question = (b"", ZAP_VERSION, number, data_domain.encode(), address.encode(), b"", b"CURVE", public_key)
         self._socket.send_multipart(question, NOBLOCK)
         # Schedule a read, because the send may have consumed the socket's edge-triggered event.
         self._loop.call_soon(self._read)
@@ -73,7 +75,7 @@ class ZapClient:
     async def answer(self, public_key: bytes, address: str) -> str:
         """Ask, and wait for the answer."""
         answer: asyncio.Future[str] = self._loop.create_future()
-        self.ask(public_key, address, partial(_settle, answer))
+        self.ask(public_key, address, partial(_set_unless_done, answer))
         return await answer
 
     def close(self) -> None:
@@ -85,10 +87,11 @@ class ZapClient:
     def _read(self) -> None:
         while not self._socket.closed and has_input(self._socket):
             _, _, number, status, _, user_id, _ = self._socket.recv_multipart(NOBLOCK)
-            self._waiting.pop(number)(user_id.decode() if status == OK else "")
+            answered = self._waiting.pop(number)
+            answered(user_id.decode() if status == OK else "")
 
 
-def _settle(answer: asyncio.Future[str], node_id: str) -> None:
+def _set_unless_done(answer: asyncio.Future[str], node_id: str) -> None:
     if not answer.done():
         answer.set_result(node_id)
 
@@ -118,15 +121,15 @@ class IncomingConnections:
         # Each node's admitted connections are listed from the oldest to the newest.
         self.by_node: dict[str, list[IncomingConnection]] = {}
         # This maps each connection to the round in which its recheck is due. The longest waiting one comes first.
-        self._all: dict[IncomingConnection, int] = {}
+        self._due_rounds: dict[IncomingConnection, int] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
         self._round = 0
-        self._skipped = 0
+        self._skipped_rounds = 0
 
     def start(self) -> None:
         """Recheck the admission of the connections regularly, while there are any."""
-        if self._all and self._recheck_timer is None:
+        if self._due_rounds and self._recheck_timer is None:
             self._recheck_timer = self.loop.call_later(self._until_next_round_s(), self._recheck)
 
     def _until_next_round_s(self) -> float:
@@ -142,7 +145,7 @@ class IncomingConnections:
         """Close all connections."""
         if self._recheck_timer is not None:
             self._recheck_timer.cancel()
-        for connection in list(self._all):
+        for connection in list(self._due_rounds):
             connection.end()
         self.zap.close()
 
@@ -158,7 +161,7 @@ class IncomingConnections:
 
     def opened(self, connection: IncomingConnection) -> None:
         """Register a new connection."""
-        self._all[connection] = self._round
+        self._due_rounds[connection] = self._round
         self.start()
 
     def admitted(self, connection: IncomingConnection) -> None:
@@ -167,7 +170,7 @@ class IncomingConnections:
 
     def ended(self, connection: IncomingConnection) -> None:
         """Remove a closed connection."""
-        self._all.pop(connection, None)
+        self._due_rounds.pop(connection, None)
         of_node = self.by_node.get(connection.node_id, [])
         if connection in of_node:
             of_node.remove(connection)
@@ -185,21 +188,23 @@ class IncomingConnections:
         self.start()
         # Close the connections of all revoked nodes, even silent ones, because their names may soon belong to other
         # keys.
-        for node_id in [each for each in self.by_node if each in self.expelled]:
+        for node_id in [name for name in self.by_node if name in self.expelled]:
             for connection in self.by_node[node_id][:]:
                 connection.end()
         # Each ZAP request wakes the control thread. So a node with a long idle interval skips rounds, and then does the
         # work of several at once, including the rechecks that would become due while it skips the next ones.
         self._round += 1
-        self._skipped += 1
-        if self._skipped < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
+        self._skipped_rounds += 1
+        if self._skipped_rounds < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
             return
-        rounds = self._skipped
-        self._skipped = 0
-        due = [connection for connection, due_round in self._all.items() if due_round < self._round + rounds]
-        for connection in due[: math.ceil(len(self._all) * rounds / RECHECK_ROUNDS)]:
-            del self._all[connection]
-            self._all[connection] = self._round + RECHECK_ROUNDS
+        rounds = self._skipped_rounds
+        self._skipped_rounds = 0
+        due = [connection for connection, due_round in self._due_rounds.items() if due_round < self._round + rounds]
+        quota = math.ceil(len(self._due_rounds) * rounds / RECHECK_ROUNDS)
+        for connection in due[:quota]:
+            # Reinserting the connection moves it to the end of the order.
+            del self._due_rounds[connection]
+            self._due_rounds[connection] = self._round + RECHECK_ROUNDS
             connection.recheck()
 
 

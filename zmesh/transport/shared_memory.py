@@ -35,6 +35,7 @@ _FLAGS_BYTES: Final = 4096
 # data of Python's large objects begins at a multiple of 16 within a page, mostly at 48. So this offset is far from 48,
 # and the large part of a frame is written first, where it gets this offset.
 _MARGIN_BYTES: Final = 1024
+# These two tables are indexed by a slot's number.
 _SIZES: Final = tuple(size for size, count in SLOTS for _ in range(count))
 _OFFSETS: Final = tuple(_FLAGS_BYTES + sum(_SIZES[:slot]) + _MARGIN_BYTES for slot in range(len(_SIZES)))
 _TOTAL_BYTES: Final = _FLAGS_BYTES + sum(_SIZES)
@@ -68,6 +69,7 @@ class SharedMemoryWriter:
         """Copy the parts into a slot, the first part last. Returns the slot's number, or ``NO_SLOT``."""
         memory = self._memory
         used = self._used
+        # Reclaim the oldest slots whose flag bytes the receiver has cleared.
         while used and not memory[used[0]]:
             self._release(used.popleft())
         slot = self._take(size)
@@ -87,6 +89,7 @@ class SharedMemoryWriter:
         return slot
 
     def _take(self, size: int) -> int:
+        """Take the smallest free slot that holds ``size`` bytes. Returns ``NO_SLOT`` if there is none."""
         for (slot_bytes, _), free in zip(SLOTS, self._free, strict=True):
             if free and size <= slot_bytes - _MARGIN_BYTES:
                 return free.pop()

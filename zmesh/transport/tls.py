@@ -50,6 +50,7 @@ from zmesh.transport.zeromq import (
 )
 
 PROTOCOL: Final = b"zmesh tls 1\n"
+# These are the listener's control messages: the dialler is admitted, and its marker has arrived over ZeroMQ.
 WELCOME: Final = b"\x01"
 CAUGHT_UP: Final = b"\x02"
 
@@ -58,8 +59,8 @@ CAUGHT_UP: Final = b"\x02"
 # marker there.
 _LENGTHS: Final = struct.Struct(">II")
 _LENGTHS_BYTES: Final = _LENGTHS.size
-_lengths = _LENGTHS.pack
-_lengths_of = _LENGTHS.unpack_from
+_pack_lengths = _LENGTHS.pack
+_unpack_lengths = _LENGTHS.unpack_from
 MARKER_BYTES: Final = 8
 
 # The timeout allows for ZAP, which may hold a request for two seconds, and for a busy event loop on the other side.
@@ -126,7 +127,7 @@ def dialler_context() -> ssl.SSLContext:
     return context
 
 
-def _hung_up() -> NoReturn:
+def _raise_closed() -> NoReturn:
     raise ConnectionResetError("the peer closed the connection")
 
 
@@ -167,7 +168,7 @@ class TlsStream:
         # This data is encrypted, and waits for room in the socket.
         self._unsent = _NOTHING
         # The peer may send this many more bytes during the handshake.
-        self._allowed = HANDSHAKE_BYTES
+        self._handshake_bytes_left = HANDSHAKE_BYTES
         self._awaits_room = False
         set_no_delay(connection)
         limit_unacknowledged(connection, UNACKED_MS)
@@ -198,7 +199,7 @@ class TlsStream:
         packet = b""
         while len(packet) < size:
             try:
-                packet += self.read(size - len(packet)) or _hung_up()
+                packet += self.read(size - len(packet)) or _raise_closed()
             except ssl.SSLWantReadError:
                 await self._receive_more()
         return packet
@@ -215,10 +216,10 @@ class TlsStream:
             await self._loop.sock_sendall(self._socket, self._outgoing.read())
 
     async def _receive_more(self) -> None:
-        if not self._allowed:
+        if not self._handshake_bytes_left:
             raise ValueError("the peer sent too much data before authenticating")
-        received = await self._loop.sock_recv(self._socket, self._allowed) or _hung_up()
-        self._allowed -= len(received)
+        received = await self._loop.sock_recv(self._socket, self._handshake_bytes_left) or _raise_closed()
+        self._handshake_bytes_left -= len(received)
         self.received.write(received)
 
     # -- frames --------------------------------------------------------------------------------------------------------
@@ -228,7 +229,7 @@ class TlsStream:
 
         Raises ``BlockingIOError`` if there is none, and another ``OSError`` if the connection has ended.
         """
-        size = self._recv_into(self._buffer) or _hung_up()
+        size = self._recv_into(self._buffer) or _raise_closed()
         return self.received.write(self._buffer[:size])
 
     def write(self, data: bytes, more: Sequence[bytes | memoryview] = ()) -> None:
@@ -265,7 +266,7 @@ class TlsStream:
         self._unsent = memoryview(encrypted)[sent:]
         if not self._awaits_room:
             self._awaits_room = True
-            self._loop.add_writer(self.descriptor, self._has_room)
+            self._loop.add_writer(self.descriptor, self._on_writable)
 
     def _write_waiting(self) -> None:
         """Send waiting data while the socket has room."""
@@ -279,7 +280,7 @@ class TlsStream:
             if not waiting or outgoing.pending >= WRITE_BYTES:
                 self._send(outgoing.read())
 
-    def _has_room(self) -> None:
+    def _on_writable(self) -> None:
         try:
             self._write_waiting()
         except OSError:
@@ -315,13 +316,13 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
     read_into = stream.read_into
     received = stream.received
     # This holds decrypted data that is not part of a frame yet.
-    rest = b""
+    unparsed = b""
     while True:
         try:
-            if len(rest) < _LENGTHS_BYTES:
+            if len(unparsed) < _LENGTHS_BYTES:
                 # Read a whole TLS record, so that ``received.pending`` shows whether more data follows.
-                rest += read(RECORD_BYTES) or _hung_up()
-            data_bytes, attachment_bytes = _lengths_of(rest)
+                unparsed += read(RECORD_BYTES) or _raise_closed()
+            data_bytes, attachment_bytes = _unpack_lengths(unparsed)
         except ssl.SSLWantReadError:
             yield None
             continue
@@ -330,31 +331,33 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             continue
         end = _LENGTHS_BYTES + data_bytes
         # In the common case, the decrypted data is exactly one frame without an attachment.
-        if data_bytes and not attachment_bytes and end == len(rest):
-            data = rest[_LENGTHS_BYTES:]
-            rest = b""
+        if data_bytes and not attachment_bytes and end == len(unparsed):
+            data = unparsed[_LENGTHS_BYTES:]
+            unparsed = b""
             yield data, None, received.pending
             continue
+
+        # Otherwise, read the data and then the attachment. Either may span many TLS records.
         _check_sizes(data_bytes, attachment_bytes)
-        rest = rest[_LENGTHS_BYTES:]
+        unparsed = unparsed[_LENGTHS_BYTES:]
         parts = []
         for size in (data_bytes, attachment_bytes):
-            if size <= len(rest):
-                parts.append(rest[:size])
-                rest = rest[size:]
+            if size <= len(unparsed):
+                parts.append(unparsed[:size])
+                unparsed = unparsed[size:]
                 continue
             whole = BytesIO(bytes(size))
-            room = whole.getbuffer()
-            filled = len(rest)
-            room[:filled] = rest
-            rest = b""
+            view = whole.getbuffer()
+            filled = len(unparsed)
+            view[:filled] = unparsed
+            unparsed = b""
             while filled < size:
                 try:
-                    filled += read_into(size - filled, room[filled:]) or _hung_up()
+                    filled += read_into(size - filled, view[filled:]) or _raise_closed()
                 except ssl.SSLWantReadError:
                     yield None
             # ``getvalue`` would copy the bytes if a view of them still existed.
-            room.release()
+            view.release()
             parts.append(whole.getvalue())
         yield parts[0], parts[1] or None, 1
 
@@ -419,7 +422,8 @@ class _IncomingTls(IncomingConnection):
             if self._waits_for or not self.is_open:
                 return False
             try:
-                if (frame := next(self._frames)) is None:
+                frame = next(self._frames)
+                if frame is None:
                     self._stream.answer()
                     return False
             except ProtocolViolation as violation:
@@ -433,6 +437,7 @@ class _IncomingTls(IncomingConnection):
                 if data:
                     self._take_frame(data, attachment)
                 else:
+                    # A frame without data is a marker.
                     self._wait_for(int.from_bytes(attachment or b""))
             except ProtocolViolation as violation:
                 self._refuse(violation)
@@ -534,9 +539,9 @@ class TlsListener:
         self._handshakes: dict[asyncio.Task[None], None] = {}
         # This counts the running handshakes by source address.
         self._handshakes_from: Counter[str] = Counter()
-        # This counts the connections accepted in the second that began at ``_second``.
+        # This counts the connections accepted in the second that began at ``_second_began_at``.
         self._accepted = 0
-        self._second = 0.0
+        self._second_began_at = 0.0
         self._pause: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -592,8 +597,8 @@ class TlsListener:
 
     def _accept(self) -> None:
         now = self._loop.time()
-        if now >= self._second + 1:
-            self._second = now
+        if now >= self._second_began_at + 1:
+            self._second_began_at = now
             self._accepted = 0
         try:
             connection, address = self._listener.accept()
@@ -608,7 +613,7 @@ class TlsListener:
             self._start_handshake(connection, str(address[0]).removeprefix("::ffff:"))
         if self._accepted >= HANDSHAKES_PER_S:
             self._loop.remove_reader(self._listener.fileno())
-            self._pause = self._loop.call_at(self._second + 1, self._resume_accepting)
+            self._pause = self._loop.call_at(self._second_began_at + 1, self._resume_accepting)
 
     def _start_handshake(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
@@ -762,12 +767,12 @@ class TlsConnection:
                     raise ValueError("unknown control message")
         except (OSError, ValueError):
             # No report is needed. The transport falls back to ZeroMQ, which reports any fault of the node.
-            self._break()
+            self._mark_broken()
             return
-        self._loop.add_reader(stream.descriptor, self._listen)
+        self._loop.add_reader(stream.descriptor, self._read_control)
         self._welcomed()
 
-    def _listen(self) -> None:
+    def _read_control(self) -> None:
         """Read the listener's control messages, and detect the end of the connection."""
         stream = self._stream
         try:
@@ -781,9 +786,9 @@ class TlsConnection:
         except (BlockingIOError, ssl.SSLWantReadError):
             pass
         except OSError:
-            self._break()
+            self._mark_broken()
 
-    def _break(self) -> None:
+    def _mark_broken(self) -> None:
         """Stop using the connection. The owner may be sending now, so it is notified in the loop's next iteration."""
         if not self._is_broken:
             self._is_broken = True
@@ -813,14 +818,14 @@ class TlsConnection:
         data = parts[0]
         try:
             if len(parts) == 1 and len(data) <= RECORD_BYTES:
-                self._stream.write(_lengths(len(data), 0) + data)
+                self._stream.write(_pack_lengths(len(data), 0) + data)
             elif len(data) <= RECORD_BYTES:
-                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))) + data, parts[1:])
+                self._stream.write(_pack_lengths(len(data), sum(map(len, parts[1:]))) + data, parts[1:])
             else:
                 # A separate TLS record for the lengths costs less than copying the data.
-                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))), parts)
+                self._stream.write(_pack_lengths(len(data), sum(map(len, parts[1:]))), parts)
         except OSError:
-            self._break()
+            self._mark_broken()
             return False
         return True
 
@@ -837,4 +842,5 @@ async def _resolve(family: int, host: str, port: int) -> Any:
     except socket.gaierror:
         # The host is a name, not a numeric address.
         found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
-    return found[0][4]
+    _, _, _, _, address = found[0]
+    return address

@@ -203,6 +203,7 @@ class PacketReader:
         return not self._is_paused
 
     def _take_large(self, packet: bytes) -> None:
+        """Handle a packet that is not a whole frame: a chunk, the header of a large frame, or a control packet."""
         if self._missing_bytes:
             self._take_chunk(packet)
             return
@@ -559,12 +560,12 @@ class _IncomingUnix(IncomingConnection):
         """Read all packets that have arrived."""
         self._reader.read_all()
 
-    def _take_control(self, kind: int, number: int, rest: bytes) -> None:
+    def _take_control(self, kind: int, number: int, topic: bytes) -> None:
         if kind == WAIT:
             self._wait_for(number)
         elif kind in (SUBSCRIBE, UNSUBSCRIBE):
             self._has_subscribed = True
-            self._subscribers.take(self, rest, wants=kind == SUBSCRIBE)
+            self._subscribers.take(self, topic, wants=kind == SUBSCRIBE)
         else:
             raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
@@ -767,7 +768,8 @@ class UnixSubscribers:
 
     def publish(self, data: bytes) -> None:
         """Send to all subscribers of the topic that ``data`` begins with."""
-        for connection in list(self._by_topic.get(data[: data.index(0) + 1], ())):
+        topic = data[: data.index(0) + 1]  # A topic ends with a zero byte.
+        for connection in list(self._by_topic.get(topic, ())):
             connection.publish(data)
 
     def cut(self, node_id: str) -> None:

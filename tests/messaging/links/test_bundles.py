@@ -10,8 +10,8 @@ from tests.messaging.links.test_link import Bench, run
 from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
 from zmesh.errors import ProtocolViolation
+from zmesh.messaging.links.inbound_session import MAX_PINNED_BUNDLES
 from zmesh.messaging.links.large_payloads import BUNDLED_BYTES, BURST_AFTER, BURST_FRAME_BYTES
-from zmesh.messaging.links.link import MAX_PINNED_BUNDLES
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.messaging.links.link import InboundSession
+from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.protocol.frames import Kind, ReceivedFrame, RecordGroup
 
 

@@ -119,7 +119,7 @@ async def actor(a, b, recorder):
 CASES = {
     "plain messages": (agents("plain"), "Mailbox._run"),
     "async messages": (agents("coroutine"), "Mailbox._run"),
-    "waiting messages": (agents("suspending"), "Mailbox._continue"),
+    "waiting messages": (agents("suspending"), "Mailbox._handle_backlog"),
     "alternating agents": (agents("plain", count=2), "Mailbox.run_interleaved"),
     "one trace": (agents("plain", trace=lambda _: f"00-{1:032x}-{1:016x}-01"), "Mailbox._trace"),
     "many traces": (agents("plain", trace=lambda number: f"00-{number + 9:032x}-{1:016x}-00"), "Mailbox._trace"),

@@ -12,7 +12,7 @@ import zmesh
 from tests.support.proxy import DATA, Proxy
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, link_of, until
 from zmesh import LossCause
-from zmesh.messaging.links.link import InboundSession
+from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.testing import inspect_node
@@ -115,7 +115,7 @@ async def test_what_has_something_left_of_its_ttl_arrives_after_a_reconnect(home
 @pytest.mark.ablation
 @in_loop
 async def test_without_the_age_of_frames_it_does(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(InboundSession, "is_in_time", lambda *arguments: True)
+    monkeypatch.setattr(InboundSession, "reduce_ttl_or_drop", lambda *arguments: True)
     received, lost = await held_for_a_reconnect(home, 100, 0.2)
     assert (received, lost) == ([b"before", b"brief", b"patient"], [])
 

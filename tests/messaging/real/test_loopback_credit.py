@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.messaging.links.loopback import LOCAL_WINDOW_BYTES, LocalOutbox
-from zmesh.messaging.outbox import SendQueue
+from zmesh.messaging.waiters import SendQueue
 from zmesh.testing import inspect_node
 
 

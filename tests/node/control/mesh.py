@@ -25,7 +25,7 @@ from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord, RelayPa
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PeerNotice
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
-from zmesh.transport.zeromq import bind_port_block
+from zmesh.transport.port_block import bind_port_block
 
 if TYPE_CHECKING:
     import pytest  # the child process would take longer

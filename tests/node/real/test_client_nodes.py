@@ -9,7 +9,7 @@ import pytest
 import zmesh
 from perf.harness.servers import node_port
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, Mesh, config, in_loop, node_of, until
-from zmesh.transport.zeromq import FREE_PORTS
+from zmesh.transport.port_block import FREE_PORTS
 
 
 @in_loop

@@ -24,7 +24,8 @@ from tests.node.control.mesh import Mesh
 from tests.support.real_meshes import PATIENCE_S, always_batch, config, in_loop, until
 from zmesh import AgentMessage, AgentNetwork, Capability, PeerLost, Timings, UsageError
 from zmesh.base.config import endpoint_of
-from zmesh.transport.zeromq import bind_port_block, connect
+from zmesh.transport.port_block import bind_port_block
+from zmesh.transport.zeromq import connect
 
 FORK = multiprocessing.get_context("fork")
 NODE = """

@@ -18,8 +18,8 @@ from msgspec import Struct
 from zmesh.base.model import Capability
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.work_queue import Reachability
-from zmesh.messaging.protocol.frames import GroupState
 from zmesh.messaging.routes.router import KEYED
 
 
@@ -88,11 +88,12 @@ HELD: Final = address_of("")
 
 
 def is_queue(encoded: str) -> bool:
-    """Whether an encoded target is a queue."""
+    """Whether an encoded target is a queue. Only a queue's JSON has a ``type`` tag, so no decoding is needed."""
     return encoded.startswith('{"type"')
 
 
 def is_in_backlog(stored: StoredSpan) -> bool:
+    """Whether these are events of a queue that have not been assigned to a member yet."""
     return is_queue(stored.target) and stored.to_agent in (HELD, address_of(stored.target))
 
 

@@ -58,6 +58,7 @@ from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import is_durable_id, report_with
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.control import DurableGroup, MessageReport
 from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchAck,
@@ -67,7 +68,7 @@ from zmesh.messaging.protocol.durable.codec import (
     decode_durable_ack,
     decode_durable_batch,
 )
-from zmesh.messaging.protocol.frames import SEALED, DurableGroup, Kind, MessageReport, RecordGroup
+from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import SendOptions, check_destination, checked_letters
 from zmesh.registry.initial_sync import InitialSync

@@ -37,12 +37,8 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.status_reports import report_with
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.protocol.frames import (
-    MessageReport,
-    TopicControl,
-    TopicControlKind,
-    TopicRecordGroup,
-)
+from zmesh.messaging.protocol.control import MessageReport
+from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind, TopicRecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import PAGE_BYTES, RECORD_BYTES, TAIL_WAIT, PastTopic

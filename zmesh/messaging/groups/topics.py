@@ -61,7 +61,7 @@ from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import BYTES, Origin, ReceivedMessage, SendQueue
+from zmesh.messaging.outbox import BYTES, Origin, ReceivedMessage
 from zmesh.messaging.pacing import START_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
@@ -103,7 +103,7 @@ from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.messaging.validation import check_encoding
-from zmesh.messaging.waiters import AckWaiters
+from zmesh.messaging.waiters import AckWaiters, SendQueue
 from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")

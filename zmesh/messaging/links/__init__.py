@@ -9,10 +9,10 @@ records of different kinds.
 - ``data_plane``: creates and connects the parts below.
 - ``link_table``: the links to all peers.
 - ``link``: the two sessions with one peer. It uses ``connection``, ``large_payloads``, ``answers`` and ``reserve``.
+- ``inbound_session``: the receiving direction of a link, which delivers records and returns their credit.
 - ``peer_clocks``: reports peers whose clocks differ from this machine's.
 - ``loopback``: the equivalent of a link between agents of the same node.
 - ``dispatcher``: passes each incoming record to the component for its kind.
-- ``full_mailboxes``: holds back the messages for agents whose mailboxes are full.
 - ``access_check``: authorizes incoming messages by the policy.
 - ``receipts``: whether a message was sent, delivered and handled.
 - ``status_reports``: what this node knows about a message id.

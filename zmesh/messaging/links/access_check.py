@@ -28,20 +28,21 @@ from zmesh.messaging.runtime import NodeRuntime
 QUEUED: Final = Kind.QUEUED
 ABOUT_REQUESTS: Final = frozenset({Kind.CANCEL, Kind.CREDIT, Kind.WATCH})
 
+# This callback has the arguments and the result of ``RecordDispatcher.deliver``.
 Deliver = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
 class _WaitingRecords(NamedTuple):
     """A record group that waits for its sender to become known, with the arguments for its delivery."""
 
-    until: float
+    until: float  # The records are refused if their sender is still unknown at this time.
     outbox: Outbox
     record_group: RecordGroup
     first: int
     timestamp: int
     credit_bytes: int
     credit_window: CreditWindow
-    asked: list[Callable[[], None]]  # These are called once the record group no longer waits.
+    callbacks: list[Callable[[], None]]  # These are called once the record group no longer waits.
 
     def has(self, origin: Origin, number: int) -> bool:
         """Whether the message with this origin and record number belongs to this record group."""
@@ -120,11 +121,13 @@ class MessageAccessCheck:
 
     def holds(self, origin: Origin, number: int, then: Callable[[], None] | None = None) -> bool:
         """Return whether a message is waiting for authorization. If so, ``then`` is called when that wait ends."""
-        found = (each for record_groups in self._waiting.values() for each in record_groups if each.has(origin, number))
-        held = next(found, None)
-        if held is not None and then is not None:
-            held.asked.append(then)
-        return held is not None
+        for queue in self._waiting.values():
+            for records in queue:
+                if records.has(origin, number):
+                    if then is not None:
+                        records.callbacks.append(then)
+                    return True
+        return False
 
     def _verdict(self, outbox: Outbox, record_group: RecordGroup) -> bool | None:
         """Whether the policy allows a record group. Returns None if its sender is not known yet."""
@@ -136,6 +139,7 @@ class MessageAccessCheck:
             return self._access.may_send(
                 node_id, record_group.from_agent, record_group.to_agent, max(1, len(record_group.payloads))
             )
+        # A QUEUED record is a message for a queue group, so its sender needs the permission to publish.
         # Under a policy, each message is checked, since refusals are counted. Without one, only the sender matters.
         checked = record_group.payloads[:1] if self._access.policy is None else record_group.payloads
         groups = list(map(_group_of, checked))
@@ -155,21 +159,22 @@ class MessageAccessCheck:
         """Decide on the records whose sender is known by now, and refuse those that have waited too long."""
         for key, waiting in list(self._waiting.items()):
             while waiting:
-                until, outbox, record_group, first, timestamp, credit_bytes, credit_window, asked = waiting[0]
+                until, outbox, record_group, first, timestamp, credit_bytes, credit_window, callbacks = waiting[0]
                 verdict = self._verdict(outbox, record_group)
                 if verdict is None and now < until:
                     break
                 waiting.popleft()
-                held = 0
+                unfinished = 0
                 length = len(record_group.payloads)
                 if verdict:
-                    held = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+                    unfinished = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 else:
                     if verdict is None and not self._access.is_suspended:
                         self._access.count_impostor(outbox.origin.node_id, record_group.from_agent)
                     self._refuse(outbox, record_group, first)
-                credit_window.release((length - held) * credit_bytes)
-                for callback in asked:
+                # Return the credit of the finished records. The others return theirs when they are handled.
+                credit_window.release((length - unfinished) * credit_bytes)
+                for callback in callbacks:
                     callback()
             if not waiting:
                 del self._waiting[key]
@@ -177,5 +182,6 @@ class MessageAccessCheck:
 
 
 def _group_of(queued: bytes) -> str:
+    """Return the name of the group, with which the payload of a QUEUED record begins."""
     group, _, _ = queued.partition(b"\0")
     return group.decode("utf-8", "replace")

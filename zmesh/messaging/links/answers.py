@@ -81,27 +81,28 @@ class AnswerSender:
         if self._outbox.refuses_answer(route, size, correlation, self._runtime.max_message_bytes):
             return
         if size > LAST_CHUNK_BYTES:
-            kind = _AnswerSize.LARGE
+            size_class = _AnswerSize.LARGE
         elif not self._large.fits_one_piece(size, priority):
-            kind = _AnswerSize.CHUNKED
-        elif self._sending.path_room_bytes > self._outbox.pending_bytes or self._reserve.take_ignoring_credit(
-            priority, size
-        ):
-            self._large.send_now(route, payload, correlation)
-            return
+            size_class = _AnswerSize.CHUNKED
         else:
-            kind = _AnswerSize.WHOLE
-        if (priority, kind) not in self.queues:
-            self.queues[priority, kind] = deque()
-            self._runtime.tasks.spawn(self._send_deferred(priority, kind))
-        self.queues[priority, kind].append(_DeferredAnswer(route, payload, correlation, self._peer_session))
+            size_class = _AnswerSize.WHOLE
+            has_room = self._sending.path_room_bytes > self._outbox.pending_bytes
+            # Without room, an urgent answer can still be charged to the reserve of its priority.
+            if has_room or self._reserve.take_ignoring_credit(priority, size):
+                self._large.send_now(route, payload, correlation)
+                return
 
-    async def _send_deferred(self, priority: int, kind: _AnswerSize) -> None:
-        answers = self.queues[priority, kind]
+        if (priority, size_class) not in self.queues:
+            self.queues[priority, size_class] = deque()
+            self._runtime.tasks.spawn(self._send_deferred(priority, size_class))
+        self.queues[priority, size_class].append(_DeferredAnswer(route, payload, correlation, self._peer_session))
+
+    async def _send_deferred(self, priority: int, size_class: _AnswerSize) -> None:
+        answers = self.queues[priority, size_class]
         try:
             while answers:
                 answer = answers[0]
-                if kind is not _AnswerSize.LARGE:
+                if size_class is not _AnswerSize.LARGE:
                     await self._send_without_credit(answer, priority)
                 elif self._is_awaited(answer):
                     await self._large.send_chunks(answer.route, answer.payload, answer.correlation, None, priority)
@@ -109,7 +110,7 @@ class AnswerSender:
         except PeerLost as error:
             logger.info("%d replies could not be delivered: %s", len(answers), error)
         finally:
-            del self.queues[priority, kind]
+            del self.queues[priority, size_class]
 
     def _is_awaited(self, answer: _DeferredAnswer) -> bool:
         """Whether the request's session is still current. In a new session, the same number means another request."""
@@ -122,7 +123,11 @@ class AnswerSender:
         """
         total = len(answer.payload)
         await self._wait_for_path()
-        if self._large.fits_one_piece(total, priority) or not await self._lock_chunks_while_there_is_credit(priority):
+        has_lock = False
+        if not self._large.fits_one_piece(total, priority):
+            has_lock = await self._lock_chunks_while_there_is_credit(priority)
+        if not has_lock:
+            # Either the answer needs no chunks, or waiting for the lock could mean waiting for credit.
             if self._is_awaited(answer):
                 self._large.send_now(answer.route, answer.payload, answer.correlation)
             return

@@ -11,26 +11,23 @@ from typing import Any
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
-from zmesh.messaging.links.full_mailboxes import FullMailboxes
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
+from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import REFUSED, OpenRequests
-from zmesh.messaging.protocol.frames import (
-    SEALED,
+from zmesh.messaging.protocol.control import (
     AllowanceUpdate,
     AskOutcome,
     ControlMessage,
-    Kind,
     OutcomeReport,
-    RecordGroup,
     RefusalReport,
-    TopicControl,
     decode_control,
 )
+from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup, TopicControl
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.received import of_own_traces, of_trace, queued_messages, received_messages, stream_messages
 from zmesh.messaging.runtime import NodeRuntime
@@ -113,8 +110,10 @@ class RecordDispatcher:
         ``credit_window`` when it finishes.
         """
         kind = record_group.kind
-        # Only messages, requests, streams and queued messages go to a mailbox.
-        if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
+        # Messages, requests, streams and queued messages go to a mailbox. For speed, kinds are compared by their
+        # numbers: the first four are MESSAGE, REQUEST, REPLY and FAILURE.
+        bypasses_mailbox = kind >= REPLY and kind is not STREAM and kind is not QUEUED
+        if bypasses_mailbox:
             if kind <= FAILURE:
                 self.requests.deliver(outbox, record_group, first, timestamp)
                 return 0
@@ -126,6 +125,8 @@ class RecordDispatcher:
                     return held
             self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
+
+        # ``_admitted`` caches the policy's decisions. Those for a queue group also depend on the topic.
         path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         if path not in self._admitted or kind is QUEUED:
             waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
@@ -142,6 +143,7 @@ class RecordDispatcher:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
+        """Turn authorized records into a batch of messages, and pass it to its mailbox. See ``deliver``."""
         kind = record_group.kind
         # When the access check delays a request, it also delays the CANCEL, CREDIT and WATCH records that follow, and
         # later passes them all to this method. Those three kinds have their own handlers, and bypass the mailbox.
@@ -160,10 +162,11 @@ class RecordDispatcher:
                 text = f"cannot decrypt a sealed message: {error}"
                 self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
                 return 0
-        make = received_messages
+
+        make_messages = received_messages
         if kind > REQUEST:
-            make = queued_messages if kind is QUEUED else stream_messages
-        messages = make(record_group, first, timestamp, origin)
+            make_messages = queued_messages if kind is QUEUED else stream_messages
+        messages = make_messages(record_group, first, timestamp, origin)
         reply_to = outbox if kind is REQUEST or kind is STREAM else None
         deadline = self._clock() + record_group.ttl_ms / 1000 if record_group.ttl_ms else None
         end = first + length
@@ -174,7 +177,7 @@ class RecordDispatcher:
             reply_to,
             credit_bytes,
             deadline,
-            False,
+            False,  # The messages are not durable.
             origin,
             first,
             end,
@@ -183,6 +186,8 @@ class RecordDispatcher:
         batch.is_stream = kind is STREAM
         batch.is_of_link = origin.node_id != self._runtime.node_id
         batch.is_job_work = record_group.is_job_work
+
+        # Only some classes of record groups have trace headers: one set for all messages, or a parent for each.
         batch.trace = NO_TRACE
         if trace := getattr(record_group, "trace", None):
             self._runtime.tracing.follow(trace)
@@ -192,6 +197,8 @@ class RecordDispatcher:
             else:
                 batch.messages = of_trace(messages, trace)
                 batch.trace = trace
+
+        # A local sender need not wait for a mailbox that drops messages when it is full.
         if mailbox.drops and not batch.is_of_link:
             batch.credit_window = UNMETERED
         return mailbox.deliver(batch)

@@ -1,6 +1,9 @@
 """Sends payloads above ``INLINE_BYTES`` over a link.
 
 To avoid a copy, such a payload is not encoded into its frame. It follows as a separate buffer, the *attachment*.
+
+Senders wait until the link has *room*: both credit from the receiver, and space in the congestion window. A *label* is
+a message id and a timestamp that the user chose, and a *correlation* is the number of the request that is answered.
 """
 
 from __future__ import annotations
@@ -86,6 +89,8 @@ class LargePayloadSender:
         self.bundle: list[bytes] = []
         self._next_bundled = 0
         self.peer_takes_bundles = False
+        # This counts the large payloads of the current burst. The next one continues the burst if it is sent by the
+        # time ``_burst_until``.
         self._burst_length = 0
         self._burst_until = -inf
 
@@ -125,10 +130,11 @@ class LargePayloadSender:
         if self._outbox.budget <= 0:
             expires_at = self._expiry_of(route)
             await self.wait_for_room(len(payload), route.priority, route.mailbox)
-            self._spend_ttl(route, expires_at)
+            self._update_remaining_ttl(route, expires_at)
         return self._send_whole(route, payload, correlation, label)
 
     def _count_burst(self) -> None:
+        """Update the length of the current burst for another large payload."""
         if self._clock() <= self._burst_until:
             self._burst_length += 1
         else:
@@ -139,13 +145,10 @@ class LargePayloadSender:
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
         """Send a payload in one piece, and return its record number. In a burst, later payloads may share its frame."""
-        if (
-            self._burst_length >= BURST_AFTER
-            and self.peer_takes_bundles
-            and label is None
-            and len(payload) <= BUNDLED_BYTES
-        ):
-            if self._next_bundled != self._outbox.next_record or not self.bundle:
+        is_bundling = self._burst_length >= BURST_AFTER and self.peer_takes_bundles
+        if is_bundling and label is None and len(payload) <= BUNDLED_BYTES:
+            continues_bundle = self._next_bundled == self._outbox.next_record and self.bundle
+            if not continues_bundle:
                 if self._outbox.record_groups:
                     # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
                     self._outbox.flush()
@@ -153,7 +156,8 @@ class LargePayloadSender:
                 self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
                 self._outbox.update_budget()
             self._burst_until = self._clock() + BURST_GAP_S
-            if number := self.add_to_bundle(route, payload, correlation):
+            number = self.add_to_bundle(route, payload, correlation)
+            if number:
                 return number
         number = self.send_chunk(route, memoryview(payload), 0, len(payload), correlation, label)
         self._burst_until = self._clock() + BURST_GAP_S
@@ -170,10 +174,14 @@ class LargePayloadSender:
         number = outbox.next_record
         size = len(payload)
         now = self._clock()
-        if number != self._next_bundled or outbox.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+        continues_burst = number == self._next_bundled and now <= self._burst_until
+        if not continues_burst or outbox.budget <= 0:
             return 0
-        if size > self._congestion.whole_bytes or outbox.budget_base - outbox.budget + size > MAX_BUNDLE_BYTES:
+        is_too_large = size > BUNDLED_BYTES or size > self._congestion.whole_bytes
+        pending_bytes = outbox.budget_base - outbox.budget
+        if is_too_large or pending_bytes + size > MAX_BUNDLE_BYTES:
             return 0
+
         # The record has an empty placeholder, which the receiver replaces with its part of the bundle.
         payloads = route.payloads or outbox.open_record_group(route)
         payloads.append(b"")
@@ -219,8 +227,10 @@ class LargePayloadSender:
         ticket = self._outbox.new_ticket()
         await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
         if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self._lock_waiters:
-            self._spend_ttl(route, expires_at)
+            self._update_remaining_ttl(route, expires_at)
             return self.send_chunk(route, view, 0, total, correlation, label)
+
+        # If this sender has to wait for the lock, others may use up the room that it has just waited for.
         has_room = not self.chunk_lock.is_taken
         await self._enter_chunk_lock(priority, route.mailbox)
         try:
@@ -228,7 +238,7 @@ class LargePayloadSender:
             while True:
                 if not has_room:
                     await self._outbox.wait_in_turn(total - offset, priority, None, ticket)
-                self._spend_ttl(route, expires_at)
+                self._update_remaining_ttl(route, expires_at)
                 end = self.end_of_chunk(total, offset)
                 number = self.send_chunk(route, view, offset, end, correlation, label)
                 if end == total:
@@ -244,6 +254,7 @@ class LargePayloadSender:
             self._outbox.wake_senders()
 
     async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
+        """Acquire the chunk lock. During the wait, ``_lock_waiters`` keeps later messages from overtaking this one."""
         if mailbox is None or not self.chunk_lock.is_taken:
             await self.chunk_lock.enter(priority, mailbox)
             return
@@ -329,7 +340,7 @@ class LargePayloadSender:
         is_answer = REPLY <= route.kind <= FAILURE
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
-    def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
+    def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))

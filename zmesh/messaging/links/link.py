@@ -7,36 +7,37 @@ their records to the ``RecordDispatcher``.
 Two limits apply to sending. Credit bounds the receiver's memory. The congestion window keeps network queues short
 (``protocol/congestion.py``). *Room* is the number of bytes that both limits still allow. Replies need no credit, and
 zmesh's own control records are exempt from both limits.
+
+A *session* is the numbered stream of records in one direction. A *bare* frame has no records, and carries only an
+acknowledgement or control data. A *bundle* is one buffer with several large payloads (``large_payloads.py``).
 """
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
 from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, WIRE_VERSION
-from zmesh.base.model import MessagePriority
 from zmesh.base.process.timers import TimerGroup, earliest
-from zmesh.errors import NetworkError, ProtocolViolation
+from zmesh.errors import NetworkError
 from zmesh.messaging.links.answers import AnswerSender
 from zmesh.messaging.links.connection import LinkConnection
 from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.links.large_payloads import BURST_FRAME_BYTES, FrameOutbox, LargePayloadSender
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.links.reserve import UrgentReserve
 from zmesh.messaging.losses import messages_among
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pacing import QueuePace, SendPacer
+from zmesh.messaging.protocol.control import AskOutcome
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
     FLAG_PROBE,
     FLAG_RESET,
     FLAG_REWIND,
-    SEALED,
-    AskOutcome,
     Frame,
     Kind,
     ReceivedFrame,
@@ -51,17 +52,10 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
-    ACK_DELAY_S,
-    LONG_ACK_DELAY_S,
-    SHARED_ACK_S,
-    SMALL_FRAME_BYTES,
-    Reassembly,
-    ReceiveSession,
     ReplaceSession,
     Resend,
     SendSession,
     UnacknowledgedFrame,
-    Verdict,
 )
 from zmesh.messaging.received import PRIORITIES
 from zmesh.messaging.runtime import NodeRuntime
@@ -71,7 +65,6 @@ from zmesh.transport.interfaces import PeerAddress
 # A released connection stays open for this long, so that it can send its last acknowledgement.
 RELEASED_IDLE_S: Final = 0.05
 LEAVE_LINGER_MS: Final = 500
-HIGH: Final = int(MessagePriority.HIGH)
 # No record has this number. To get an acknowledgement from the peer, a link sends the no-op ``AskOutcome(NO_RECORD)``.
 NO_RECORD: Final = 0
 # A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
@@ -80,9 +73,6 @@ BURST_RECORD_BYTES: Final = 512
 # This is the frame size for *labelled* messages, which have an id and a timestamp that the user chose. A label makes an
 # empty record four times as large, so such a frame holds about as many records as a normal one.
 LABELLED_FRAME_BYTES: Final = 4 * FRAME_BYTES
-# This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
-# buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
-MAX_PINNED_BUNDLES: Final = 3
 # A *repair* is a published frame that is resent to a subscriber that missed it. Repairs are normally dropped if there
 # is no connection, but a new link queues up to this many until it first connects. Without the queue, a wildcard
 # subscriber could miss the first messages of a new topic.
@@ -90,17 +80,10 @@ MAX_EARLY_REPAIRS: Final = 16
 # A wildcard subscription causes a control message for each matching topic. Thousands in one frame would block the
 # peer's event loop, and could exceed the size limit of a frame.
 MAX_FRAME_CONTROLS: Final = 64
-# Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
-# delay usually lets the acknowledgement piggyback on the next outgoing frame.
-LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
-# Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
-SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
-STATE = Kind.STATE
-DELIVER: Final = Verdict.DELIVER
 
 
 class LinkOwner(Protocol):
@@ -208,12 +191,13 @@ class Link(FrameOutbox):
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
+
         # When blocked senders are woken, these two flags make new senders wait until the woken senders have run. That
         # keeps messages in order: see ``wake_senders``.
         self.is_waking = False
+        self._is_budget_open = True
         # While this is true, the table runs the link's timers only at their last known deadline, or after ``wake``.
         self.is_resting = False
-        self._is_budget_open = True
         self._normal_frame_bytes = FRAME_BYTES
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._unnumbered_bytes = 0
@@ -228,6 +212,7 @@ class Link(FrameOutbox):
         # The peer sent its latest control messages at this time, by its own clock.
         self.controls_sent_at_ms = 0
         self.repairs: list[bytes] = []
+
         self.pace = QueuePace()
         self.transport = runtime.transports.new_transport(
             partial(table.link_connected, node_id), partial(table.link_disconnected, node_id)
@@ -257,32 +242,34 @@ class Link(FrameOutbox):
             self._send_bare()
         if not self.record_groups or self.repairs:
             self._flush_bare()
-        if self.record_groups:
-            record_groups = self.take_record_groups()
-            first = self.sending.next_record
-            count = self.next_record - first
-            if bundle := self._large.bundle:
-                self.frame_bytes = min(self.frame_bytes, BURST_FRAME_BYTES)
-                sizes = list(map(len, bundle))
-                data = self.encode_frame(first, record_groups, bundle=sizes)
-                parts = (data, *bundle)
-                bundle.clear()
-                self.commit_frame(count, len(data) + sum(sizes), parts)
-                return
-            data = self.encode_frame(first, record_groups)
-            # If this frame is full of large records, allow a larger frame next time. Requests and replies are an
-            # exception: with small frames, the peer can handle one frame while this node fills the next.
-            if (
-                self.budget <= 0
-                and len(data) > count * BURST_RECORD_BYTES
-                and not REQUEST <= record_groups[0].kind <= FAILURE
-            ):
-                self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
-            elif self.budget <= 0 and record_groups[0].ids is not None:
-                self.frame_bytes = min(LABELLED_FRAME_BYTES, self._congestion.chunk_bytes)
-            else:
-                self.frame_bytes = self._normal_frame_bytes
-            self.commit_frame(count, len(data), (data,))
+        if not self.record_groups:
+            return
+
+        record_groups = self.take_record_groups()
+        first = self.sending.next_record
+        count = self.next_record - first
+        bundle = self._large.bundle
+        if bundle:
+            self.frame_bytes = min(self.frame_bytes, BURST_FRAME_BYTES)
+            sizes = list(map(len, bundle))
+            data = self.encode_frame(first, record_groups, bundle=sizes)
+            parts = (data, *bundle)
+            bundle.clear()
+            self.commit_frame(count, len(data) + sum(sizes), parts)
+            return
+
+        data = self.encode_frame(first, record_groups)
+        # If this frame is full of large records, allow a larger frame next time. Requests and replies are an
+        # exception: with small frames, the peer can handle one frame while this node fills the next.
+        is_full = self.budget <= 0
+        is_full_of_large_records = is_full and len(data) > count * BURST_RECORD_BYTES
+        if is_full_of_large_records and not REQUEST <= record_groups[0].kind <= FAILURE:
+            self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
+        elif is_full and record_groups[0].ids is not None:
+            self.frame_bytes = min(LABELLED_FRAME_BYTES, self._congestion.chunk_bytes)
+        else:
+            self.frame_bytes = self._normal_frame_bytes
+        self.commit_frame(count, len(data), (data,))
 
     flush_soonest = flush
 
@@ -377,6 +364,7 @@ class Link(FrameOutbox):
             return
         heads = filter(None, map(waiters.first, PRIORITIES))
         is_ordered = self._large.chunk_lock.is_taken or any(head.mailbox is not None for head in heads)
+        # The event loop then runs three things in this order: ``_open_budget``, the woken senders, and ``_end_waking``.
         if is_ordered:
             self._call_soon(self._open_budget)
         self.wake_waiters(room)
@@ -579,23 +567,20 @@ class Link(FrameOutbox):
             and frame.repairs is None
             and frame.bundle is None
         )
-        if not has_only_records:
-            if is_for_session and frame.flags & FLAG_REWIND:
-                self._receive_ack(now, frame.ack, frame.limit, frame.timestamp, rewind=True)
-                if self.closed is not None:
-                    # ``_receive_ack`` has replaced this link. The peer will resend these records to the new link.
-                    return True
-        elif (
-            record_groups[0].kind is REPLY
-            and is_for_session
-            and frame.ack == self.sending.next_record
-            and len(record_groups) == 1
-        ):
+        has_only_replies = has_only_records and record_groups[0].kind is REPLY and len(record_groups) == 1
+
+        if is_for_session and frame.flags & FLAG_REWIND:
+            self._receive_ack(now, frame.ack, frame.limit, frame.timestamp, rewind=True)
+            if self.closed is not None:
+                # ``_receive_ack`` has replaced this link. The peer will resend these records to the new link.
+                return True
+        elif has_only_replies and is_for_session and frame.ack == self.sending.next_record:
             # Replies take a fast path. Wake the tasks that await the replies, and let those tasks run before the link's
             # bookkeeping. If a task sends another request, that request also acknowledges this frame.
             self.inbound.receive_records(now, frame, size, attachment, self)
-            self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
+            self._call_soon(self._process_ack_of_replies, frame.ack, frame.limit, frame.timestamp)
             return True
+
         # Keep the handlers from scheduling a flush when they send. The call to ``settle`` below flushes anyway.
         self._flush_scheduled = True
         coalesced_below = self.next_record if self.pace.is_coalescing else 0
@@ -606,6 +591,7 @@ class Link(FrameOutbox):
                 self._receive_contents(now, frame, size, attachment)
         finally:
             is_settled = self.settle(now, coalesced_below)
+
         # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
         if not is_settled and frame.first + 1 == self.inbound.state.expected:
             # The frame had a single record, which has no answer yet. That answer will be flushed at once.
@@ -615,7 +601,7 @@ class Link(FrameOutbox):
             self._receive_ack(now, frame.ack, frame.limit, frame.timestamp)
         return is_settled
 
-    def _settle_answers(self, ack: int, limit: int, peer_ms: int) -> None:
+    def _process_ack_of_replies(self, ack: int, limit: int, peer_ms: int) -> None:
         """Process the acknowledgement and the credit limit that arrived in a frame of replies."""
         if self.closed is None:
             now = self._clock()
@@ -683,6 +669,7 @@ class Link(FrameOutbox):
     def adopt(self, remote_session: int) -> None:
         """Switch to the peer's new session, whose number is ``remote_session``. This ends any previous session."""
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
+        # If the same process of the peer begins another session, it has given up on the previous one.
         was_given_up = bool(self.inbound.number) and not self.inbound.is_over
         if self.inbound.number:
             # Cancel the handlers of the old session's requests. The new session reuses request numbers, so the peer
@@ -851,7 +838,9 @@ class Link(FrameOutbox):
     @property
     def owes_acknowledgement(self) -> bool:
         """Whether the link has received records, but must still make its first connection to acknowledge them."""
-        if self.closed is not None or self.received_below <= 1 or self.is_reachable or self.connection.is_reconnecting:
+        if self.closed is not None or self.received_below <= 1:
+            return False
+        if self.is_reachable or self.connection.is_reconnecting:
             return False
         return self.transport.is_open or self.inbound.state.ack_at is not None
 
@@ -935,248 +924,3 @@ def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup
     for unsent in link.record_groups:
         yield number, unsent
         number += record_count(unsent)
-
-
-class InboundSession:
-    """Receives the records that a peer sends during one session.
-
-    This class drops duplicates, reassembles payloads, and passes the records to the dispatcher. When a record has been
-    handled, ``release`` returns the record's credit to the peer. The object outlives its link, so that resent records
-    are not delivered twice.
-    """
-
-    __slots__ = (
-        "_deliver",
-        "_node_id",
-        "_pinned_bundles",
-        "_runtime",
-        "_shares_acks_until",
-        "_table",
-        "is_over",
-        "number",
-        "reassembly",
-        "state",
-    )
-
-    def __init__(self, number: int, table: LinkOwner, node_id: str) -> None:
-        self._table = table
-        self._runtime = runtime = table.runtime
-        self._deliver = table.dispatcher.deliver
-        self._node_id = node_id
-        # The peer chooses the session's number, which is 0 until the first frame arrives.
-        self.number = number
-        # A session is over when the peer's process has ended. It is then kept only to recognize late frames.
-        self.is_over = False
-        self.state = ReceiveSession(runtime.window_bytes)
-        self.reassembly = Reassembly(runtime.max_message_bytes)
-        self._pinned_bundles: list[weakref.ref[object]] = []
-        # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
-        self._shares_acks_until = -inf
-
-    def receive_records(  # noqa: C901  # Splitting this hot path would add calls.
-        self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
-    ) -> bool:
-        """Deliver a frame's records. Returns False instead if the frame is a duplicate or out of order.
-
-        Replies to the records are sent through ``outbox``. Raises ``ProtocolViolation``.
-        """
-        record_groups = frame.record_groups
-        record_group = record_groups[0]
-        # For a chunk of a large message, check the total size before calling ``state.receive``, so that an oversized
-        # message is never acknowledged.
-        part = record_group.part
-        if part is not None:
-            total_bytes, _ = part
-            self.reassembly.check_total(total_bytes, record_group.kind)
-        elif attachment is not None or frame.bundle is not None:
-            self._unbundle(frame, attachment or b"")
-        ack_delay_s = ACK_DELAY_S
-        # This delay applies instead if a record is still queued or being handled after the delivery.
-        held_ack_delay_s = ACK_DELAY_S
-        if len(record_groups) == 1:
-            # A chunk is one record, but its payload is the attachment.
-            count = len(record_group.payloads) or 1
-            if record_group.kind in LONG_ACK_KINDS:
-                ack_delay_s = LONG_ACK_DELAY_S
-            elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
-                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
-                    ack_delay_s = held_ack_delay_s = SHARED_ACK_S
-                self._shares_acks_until = now + SHARED_ACK_S
-        else:
-            count = sum([len(each.payloads) for each in record_groups])
-        state = self.state
-        verdict = state.receive(now, frame.first, count, size, ack_delay_s)
-        if verdict is not DELIVER:
-            self._count_dropped(verdict)
-            return False
-        # A record counts against the sender's credit until it is handled. Estimate its size as the frame's average.
-        credit_bytes = size // count
-        if part is not None:
-            state.consumed(now, size - self._deliver_part(frame, credit_bytes, attachment or b"", outbox))
-            return True
-        if len(record_groups) > 1 or frame.age_ms:
-            held = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
-        elif record_group.kind is STATE:
-            # These records are never held. If an answer leaves during the delivery, it also returns their credit.
-            state.consumed(now, size, ack_delay_s)
-            self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-            return True
-        else:
-            held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-        state.consumed(now, size - held, held_ack_delay_s if held else ack_delay_s)
-        return True
-
-    def _deliver_record_groups(
-        self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
-    ) -> int:
-        """Deliver the record groups, the most urgent first.
-
-        Returns the estimated size in bytes of the records that are still queued or being handled.
-        """
-        held = 0
-        is_large = size > 2 * FRAME_BYTES
-        for record_group, first in _urgent_first(frame):
-            # ``credit_bytes`` estimates the size of one record. A large frame can mix tiny and huge records, so use the
-            # average of this group instead of the average of the whole frame.
-            if is_large:
-                credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
-            # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
-            has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
-            age_ms = 0
-            if has_ttl:
-                age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
-            if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
-                held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
-        return held
-
-    def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
-        """Split ``attachment`` into payloads, and assign them to the frame's records. Raises ``ProtocolViolation``."""
-        sizes = frame.bundle
-        if not sizes:
-            raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload belongs to no message")
-        if sum(sizes) != len(attachment):
-            raise ProtocolViolation(
-                "malformed_frame",
-                "invalid frame: the size of a message bundle differs from the size of its attached payload",
-            )
-        if max(sizes) > self._runtime.max_message_bytes:
-            kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)
-            for size, kind in zip(sizes, kinds, strict=False):
-                self.reassembly.check_total(size, kind)
-        remaining_sizes = iter(sizes)
-        end = 0
-        is_pinned = False
-        view = memoryview(attachment)
-        for record_group in frame.record_groups:
-            payloads = record_group.payloads
-            wants_views = self._wants_views(record_group, attachment)
-            is_pinned = is_pinned or wants_views
-            for index, size in zip(range(len(payloads)), remaining_sizes, strict=False):
-                start = end
-                end += size
-                payload = view[start:end]
-                payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
-        if is_pinned:
-            self._pinned_bundles.append(weakref.ref(view.obj))
-
-    def takes_bundles(self) -> bool:
-        """Whether the peer may send bundles. A bundle is one buffer with several payloads.
-
-        A handler that keeps a memoryview of one payload pins the whole bundle in memory. This method returns False
-        while too many bundles are pinned.
-        """
-        if self._pinned_bundles:
-            self._pinned_bundles = [memory for memory in self._pinned_bundles if memory() is not None]
-        return len(self._pinned_bundles) < MAX_PINNED_BUNDLES
-
-    def _wants_views(self, record_group: RecordGroup, buffer: object) -> bool:
-        """Whether the payloads are passed on without a copy. Only shared memory arrives as a memoryview."""
-        mailbox = self._table.dispatcher.mailboxes.get(record_group.to_agent)
-        return (
-            isinstance(buffer, memoryview)
-            and mailbox is not None
-            and mailbox.takes_views
-            and record_group.kind <= REQUEST
-            and record_group.message_type < SEALED
-        )
-
-    def is_in_time(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
-        """Subtract ``age_ms`` from the records' TTL. If they have expired, report them as lost and return False."""
-        if not record_group.ttl_ms or record_group.ttl_ms > age_ms:
-            record_group.ttl_ms = max(0, record_group.ttl_ms - age_ms)
-            return True
-        ttl_ms = record_group.ttl_ms
-        self._runtime.losses.record(
-            LossCause.EXPIRED,
-            outbox.origin.id_prefix,
-            first,
-            record_count(record_group),
-            detail=(
-                f"the message's TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's "
-                "queue"
-            ),
-            from_node=self._node_id,
-            from_agent=record_group.from_agent,
-            to_agent=record_group.to_agent,
-            ids=record_group.ids or (),
-        )
-        return False
-
-    def release(self, size: int) -> None:
-        """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
-        now = self._runtime.clock()
-        state = self.state
-        has_spare_credit = state.received_bytes - state.consumed_bytes < state.window // 2
-        is_shared = has_spare_credit and now < self._shares_acks_until
-        state.consumed(now, size, SHARED_ACK_S if is_shared else ACK_DELAY_S)
-        link = self._table.by_node.get(self._node_id)
-        if link is not None and link.inbound is self:
-            self._table.settle_later(link)
-
-    def _count_dropped(self, verdict: Verdict) -> None:
-        statistics = self._runtime.statistics
-        if verdict is Verdict.DUPLICATE:
-            statistics.dropped_duplicate += 1
-        else:
-            statistics.dropped_gap += 1
-
-    def _deliver_part(
-        self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
-    ) -> int:
-        """Store one chunk of a large message, and deliver the message if it is complete.
-
-        Returns how many more bytes of the sender's credit must stay reserved. A negative number releases credit.
-        """
-        record_group = frame.record_groups[0]
-        total, offset = record_group.part or (0, 0)
-        payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
-        if payload is None or not self.is_in_time(frame.age_ms, record_group, frame.first, outbox):
-            return 0
-        if not self._wants_views(record_group, payload):
-            payload = bytes(payload)
-        record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
-        # The whole message must count against the sender's credit until it is handled. The credit for the earlier
-        # chunks was released when they arrived, so reserve it again. This must precede the delivery, because the
-        # recipient may release the credit immediately.
-        earlier_bytes = max(0, len(payload) - credit_bytes)
-        if earlier_bytes:
-            self.state.consumed(self._runtime.clock(), -earlier_bytes)
-        credit_bytes += earlier_bytes
-        held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-        return held - earlier_bytes
-
-
-def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
-    """Return the frame's contents as ``(record_group, first_record_number)`` pairs, with urgent messages first."""
-    numbered: list[tuple[RecordGroup, int]] = []
-    number = frame.first
-    urgent = 0
-    for record_group in frame.record_groups:
-        if record_group.priority >= HIGH and (record_group.kind <= REQUEST or record_group.kind is Kind.INTERLEAVED):
-            numbered.insert(urgent, (record_group, number))
-            urgent += 1
-        else:
-            numbered.append((record_group, number))
-        number += len(record_group.payloads)
-    return numbered

@@ -1,4 +1,9 @@
-"""The links of a node to all its peers. Every incoming frame enters through ``LinkTable.receive_frame``."""
+"""The links of a node to all its peers. Every incoming frame enters through ``LinkTable.receive_frame``.
+
+A *link* delivers records reliably between this node and one *incarnation* of a peer, which is one run of the peer's
+process. It has a numbered *session* in each direction. To *settle* a link is to send its pending records and the
+acknowledgement that it owes.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +21,13 @@ from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.answers import ACK_TICK_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
-from zmesh.messaging.links.link import NO_RECORD, InboundSession, Link
+from zmesh.messaging.links.inbound_session import InboundSession
+from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.links.peer_clocks import PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
 from zmesh.messaging.pacing import SendPacer
-from zmesh.messaging.protocol.frames import FLAG_RESET, AskOutcome, Frame, decode_frame
+from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.frames import FLAG_RESET, Frame, decode_frame
 from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
@@ -66,20 +73,26 @@ class LinkTable:
         self._peer_disconnected = peer_disconnected
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}
+
         # A link is *awake* while it is connected or has pending work.
         self._awake: dict[Link, None] = {}
         # These are the awake links that ``tick`` visits. The other awake links are connected and idle. They *rest*,
         # which means that ``tick`` skips them until their next deadline.
         self._busy: dict[Link, None] = {}
         # This heap has (deadline, node id). ``_rests_until`` has the earliest entry of each node.
-        self._rest_ends: list[tuple[float, str]] = []
+        self._rest_deadlines: list[tuple[float, str]] = []
         self._rests_until: dict[str, float] = {}
+
+        # Acknowledgements are delayed, so that other frames can carry them. One timer sends the remaining ones.
         self._links_owing_ack: dict[Link, None] = {}
         self._ack_timer: asyncio.TimerHandle | None = None
         self._ack_timer_at = inf
+
+        # The inbound session of a closed link is kept, to detect duplicates if its peer returns.
         self._closed_sessions: dict[str, InboundSession] = {}
         self._last_session = runtime.incarnation - 1
         self._clocks = PeerClocks(runtime, self.get)
+
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
         # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
@@ -231,6 +244,7 @@ class LinkTable:
         statistics.frames_received += 1
         statistics.bytes_received += size
         link = self.by_node.get(node_id)
+        # Nearly all frames belong to the current session of an existing link. The others may begin or end a session.
         if link is None or frame.sender_session != link.inbound.number or frame.flags & FLAG_RESET:
             link = self._link_of(str(node_id), frame)
             if link is None:
@@ -256,15 +270,16 @@ class LinkTable:
     def _link_of(self, node_id: str, frame: Frame) -> Link | None:
         """Return the link that a frame belongs to, or None if its session has ended (docs/spec/03, section 3)."""
         link = self.link_to_node(node_id)
-        sender = frame.sender_session
+        sender_session = frame.sender_session
         inbound = link.inbound
         if frame.flags & FLAG_RESET:
+            # The peer rejects a session of this node. That matters only if the session is the current one.
             if frame.receiver_session == link.session:
-                inbound.is_over = inbound.is_over or inbound.number < sender
+                inbound.is_over = inbound.is_over or inbound.number < sender_session
                 self.replace(link)
             return None
         session_match = match_session(
-            link.session, inbound.number, sender, frame.receiver_session, is_over=inbound.is_over
+            link.session, inbound.number, sender_session, frame.receiver_session, is_over=inbound.is_over
         )
         if session_match is SessionMatch.CURRENT:
             return link
@@ -272,12 +287,12 @@ class LinkTable:
             link = self.replace(link)
             session_match = SessionMatch.FIRST
         if session_match is SessionMatch.FIRST:
-            link.adopt(sender)
+            link.adopt(sender_session)
             self._clocks.compare(node_id, frame)
             return link
         self.statistics.dropped_stale += 1
         if session_match is SessionMatch.FORGOTTEN:
-            link.refuse_session(sender)
+            link.refuse_session(sender_session)
         return None
 
     def settle_later(self, link: Link) -> None:
@@ -324,8 +339,8 @@ class LinkTable:
 
     def tick(self, now: float) -> float:
         """Run the timers of the links that have pending work, or whose deadline has come. Returns the next deadline."""
-        self._end_rests(now)
-        first = inf
+        self._resume_due_links(now)
+        next_deadline = inf
         for link in list(self._busy):
             due = link.handle_timeout(now) if link.closed is None else inf
             if due == inf:
@@ -334,26 +349,28 @@ class LinkTable:
             elif link.node_id not in self._addresses:
                 due = min(due, self._finder.want(link.node_id))
             elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
-                self._rest(link, due)
-            first = min(first, due)
-        if self._rest_ends:
-            first_rest_end, _ = self._rest_ends[0]
-            first = min(first, first_rest_end)
-        return first
+                self._let_rest(link, due)
+            next_deadline = min(next_deadline, due)
+        if self._rest_deadlines:
+            first_rest_end, _ = self._rest_deadlines[0]
+            next_deadline = min(next_deadline, first_rest_end)
+        return next_deadline
 
-    def _rest(self, link: Link, until: float) -> None:
+    def _let_rest(self, link: Link, until: float) -> None:
+        """Make ``tick`` skip an idle link until the given time."""
         link.is_resting = True
         del self._busy[link]
         if until < self._rests_until.get(link.node_id, inf):
             self._rests_until[link.node_id] = until
-            heappush(self._rest_ends, (until, link.node_id))
+            heappush(self._rest_deadlines, (until, link.node_id))
 
-    def _end_rests(self, now: float) -> None:
-        while self._rest_ends:
-            until, node_id = self._rest_ends[0]
+    def _resume_due_links(self, now: float) -> None:
+        """Make ``tick`` visit the resting links whose deadline has come."""
+        while self._rest_deadlines:
+            until, node_id = self._rest_deadlines[0]
             if until > now:
                 break
-            heappop(self._rest_ends)
+            heappop(self._rest_deadlines)
             self._rests_until.pop(node_id, None)
             link = self.by_node.get(node_id)
             if link is not None and link.is_resting:
@@ -371,8 +388,8 @@ class LinkTable:
             self._busy.pop(link, None)
             self._rests_until.pop(node_id, None)
             # Rebuild the heap once most of its entries belong to closed links.
-            if len(self._rest_ends) > 2 * len(self._rests_until):
-                self._rest_ends = sorted((until, peer) for peer, until in self._rests_until.items())
+            if len(self._rest_deadlines) > 2 * len(self._rests_until):
+                self._rest_deadlines = sorted((until, peer) for peer, until in self._rests_until.items())
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.
             self._closed_sessions[node_id] = link.inbound

@@ -22,7 +22,8 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import Label, Origin, Outbox, Route
-from zmesh.messaging.protocol.frames import ControlMessage, OutcomeReport, RecordGroup
+from zmesh.messaging.protocol.control import ControlMessage, OutcomeReport
+from zmesh.messaging.protocol.frames import RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.waiters import AckWaiters
@@ -86,6 +87,7 @@ class LocalOutbox(Outbox):
         """Do nothing: a record counts as acknowledged as soon as it is delivered."""
 
     def _dispatch(self) -> None:
+        """Deliver the pending records to their agents, and recalculate the room for further ones."""
         self._flush_scheduled = False
         if not self._runtime.timers.woken & TimerGroup.MESSAGES:
             self._runtime.timers.wake(TimerGroup.MESSAGES)
@@ -99,14 +101,15 @@ class LocalOutbox(Outbox):
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
             # Delivering may release the credit of other messages, so count only afterwards.
-            if held := self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account):
-                self._count(account, credit_bytes * held)
+            held = self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account)
+            if held:
+                self._add_held_bytes(account, credit_bytes * held)
         # Reset the pending bytes, and then subtract what handlers and backlogs still hold.
         self.refill(LOCAL_WINDOW_BYTES)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
         self._receipts.acknowledge(self._dispatched)
         if self._waiting_for:
-            self._let_pass()
+            self._wake_senders_to_light_agents()
 
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
         """Whether a message may skip the wait, because only other agents hold the window.
@@ -114,9 +117,10 @@ class LocalOutbox(Outbox):
         A new sender does not overtake those that wait for the same agent.
         """
         is_next = is_woken or self._waiting_for[mailbox] == 1
-        return (
-            is_next and self._is_lightly_loaded(mailbox) and self.budget_base <= 0 and self.pending_bytes < FRAME_BYTES
-        )
+        if not (is_next and self._is_lightly_loaded(mailbox)):
+            return False
+        is_window_full = self.budget_base <= 0
+        return is_window_full and self.pending_bytes < FRAME_BYTES
 
     def _is_lightly_loaded(self, agent_id: int | None) -> bool:
         if agent_id is None:
@@ -125,10 +129,10 @@ class LocalOutbox(Outbox):
         return account is None or account.size < LIGHT_LOAD_BYTES
 
     def _handle_timeout(self, now: float) -> float:
-        self._let_pass()
+        self._wake_senders_to_light_agents()
         return now if self._waiting_for else inf
 
-    def _let_pass(self) -> None:
+    def _wake_senders_to_light_agents(self) -> None:
         """While the window is full, wake the senders to lightly loaded agents, for up to one frame of messages."""
         if self.budget_base > 0 or not self.waiters:
             return
@@ -176,6 +180,7 @@ class LocalOutbox(Outbox):
         A handler may send one message without room, because its own agent may hold the missing credit. Before the
         handler sends a further non-urgent message without room, it waits until the previous one has been handled.
         """
+        # In a handler, this is the number of the last message that it has sent without room, or 0 if there is none.
         last_overdrawn = OVERDRAWN.get()
         if self.budget > 0:
             return
@@ -259,10 +264,10 @@ class LocalOutbox(Outbox):
 
     def take_back(self, account: _Account, size: int) -> None:
         """Take back ``size`` bytes from a handler or a queue."""
-        self._count(account, -size)
+        self._add_held_bytes(account, -size)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
 
-    def _count(self, account: _Account, size: int) -> None:
+    def _add_held_bytes(self, account: _Account, size: int) -> None:
         self._held_bytes += size
         account.size += size
         if account.size:

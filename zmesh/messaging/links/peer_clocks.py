@@ -8,7 +8,8 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.links.link import NO_RECORD, Link
-from zmesh.messaging.protocol.frames import AskOutcome, Frame, ReceivedFrame
+from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.frames import Frame, ReceivedFrame
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.protocol.chains import show_span
 
@@ -30,6 +31,7 @@ class PeerClocks:
         self.skews_ms: dict[str, int] = {}
 
     def compare(self, node_id: str, frame: Frame) -> None:
+        """Estimate a peer's skew from a frame's timestamp, and begin or end the incident about it."""
         age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
         ahead_ms = frame.timestamp + age_ms - self._runtime.wall_ms()
         if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
@@ -45,6 +47,7 @@ class PeerClocks:
             self._report()
 
     def _probe(self, now: float) -> float:
+        """Send a no-op record to each idle peer with a skew. The acknowledgement brings a new timestamp."""
         for node_id in list(self.skews_ms):
             link = self._link_of(node_id)
             if link is None:
@@ -60,16 +63,18 @@ class PeerClocks:
         machine's clock is probably the wrong one, so this node gets an incident too.
         """
         reasons: dict[str, str] = {}
-        named: dict[str, int] = {}
+        reported_skews_ms: dict[str, int] = {}
         for node_id, ahead_ms in self.skews_ms.items():
-            alike = [name for name, other_ms in named.items() if abs(other_ms - ahead_ms) <= MAX_CLOCK_SKEW_MS]
+            similar = [
+                name for name, other_ms in reported_skews_ms.items() if abs(other_ms - ahead_ms) <= MAX_CLOCK_SKEW_MS
+            ]
             where = "ahead of" if ahead_ms > 0 else "behind"
             difference = f"{show_span(abs(ahead_ms))} {where} this machine's clock"
-            if alike:
-                text = f"the clocks of {alike[0]} and {node_id} are {difference}, which is probably wrong: correct it"
+            if similar:
+                text = f"the clocks of {similar[0]} and {node_id} are {difference}, which is probably wrong: correct it"
                 reasons.setdefault(self._runtime.node_id, text)
             else:
-                named[node_id] = ahead_ms
+                reported_skews_ms[node_id] = ahead_ms
                 advice = "correct the wrong clock, or certificates will expire too early or too late"
                 reasons[node_id] = f"the clock of {node_id} is {difference}: {advice}"
         incidents = self._runtime.incidents

@@ -27,7 +27,7 @@ from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import HANDLED, OnOutcome
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
-from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
+from zmesh.messaging.protocol.control import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -104,7 +104,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
 
     async def sent(self, timeout_s: float | None = None) -> None:
         """Wait until the message has left this node. Raises ``PeerLost``, ``MessageFailed`` or ``RequestTimeout``."""
-        await self._within(timeout_s, self._sender.sent, "not sent")
+        await self._wait_with_timeout(timeout_s, self._sender.sent, "not sent")
 
     async def delivered(self, timeout_s: float | None = None) -> None:
         """Wait until every receiving node has acknowledged the message. A durable message is then on that node's disk.
@@ -117,7 +117,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
         if timeout_s is None:
             await self._sender.acknowledged(self._number)
             return
-        await self._within(timeout_s, self._sender.acknowledged, "not acknowledged")
+        await self._wait_with_timeout(timeout_s, self._sender.acknowledged, "not acknowledged")
 
     async def handled(self, timeout_s: float | None = None) -> None:
         """Wait until the receiving agent's handler has returned or, without a handler, until the message was read.
@@ -131,13 +131,15 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
             UsageError: The message was published, and is not durable.
         """
         try:
-            await self._within(timeout_s, self._sender.handled, "not handled")
+            await self._wait_with_timeout(timeout_s, self._sender.handled, "not handled")
         except MessageFailed as failed:
             msgspec.structs.force_setattr(self, "_outcome", failed.cause)
             raise
         msgspec.structs.force_setattr(self, "_outcome", HANDLED)
 
-    async def _within(self, timeout_s: float | None, wait: Callable[[int], Awaitable[None]], what: str) -> None:
+    async def _wait_with_timeout(
+        self, timeout_s: float | None, wait: Callable[[int], Awaitable[None]], failed_state: str
+    ) -> None:
         if timeout_s is not None and (not is_number(timeout_s) or not 0 <= timeout_s < inf):
             raise UsageError(
                 f"timeout_s={timeout_s!r:.60} must be a non-negative number of seconds, or None for no timeout"
@@ -146,7 +148,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
             async with asyncio.timeout(timeout_s):
                 await wait(self._number)
         except TimeoutError:
-            raise RequestTimeout(f"message {self.message_id} was {what} within {timeout_s:g} s") from None
+            raise RequestTimeout(f"message {self.message_id} was {failed_state} within {timeout_s:g} s") from None
 
     def __repr__(self) -> str:
         return f"Receipt({self.message_id!r}, is_delivered={self.is_delivered})"
@@ -178,6 +180,7 @@ class DeliveryStatus:
         self._access_check = access_check
         self._mailboxes = mailboxes
         self._thread = LoopThread(runtime.loop)
+        # For each outbox, this maps a record number to the futures of the receipts that await the record's outcome.
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
         # This says whether a peer accepts one ``AskOutcome`` for a whole range of messages. It becomes true once the
@@ -218,14 +221,15 @@ class DeliveryStatus:
                 outbox.request_outcome(number)
         elif outbox.origin.node_id == self._runtime.node_id:
             # Answer after the local delivery, which is already scheduled.
-            for run in _ranges(numbers):
-                self._runtime.loop.call_soon(self._answer_for, outbox, run)
+            for number_range in _ranges(numbers):
+                self._runtime.loop.call_soon(self._answer_range, outbox, number_range)
         else:
-            for run in _ranges(numbers):
-                outbox.send_control(AskOutcome(run.start, len(run)))
+            for number_range in _ranges(numbers):
+                outbox.send_control(AskOutcome(number_range.start, len(number_range)))
 
     def receive_outcome(self, outbox: Outbox, control: OutcomeReport) -> None:
         """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
+        # Only a peer that supports ranges sets ``count``. A count of 0 means a single message.
         if control.count and outbox in self._supports_ranges:
             self._supports_ranges[outbox] = True
         numbers = range(control.number, control.number + (control.count or 1))
@@ -256,6 +260,7 @@ class DeliveryStatus:
         """Repeat the open questions, which the peer has forgotten."""
         for number in self.waiting.get(outbox, ()):
             outbox.request_outcome(number)
+        # The probe for the support of ranges may be among them, so let ``ask`` repeat it.
         if not self._supports_ranges.get(outbox, True):
             del self._supports_ranges[outbox]
         for listener in self.listeners:
@@ -278,7 +283,7 @@ class DeliveryStatus:
         """Answer a peer that requests the outcome of a message that it has sent here."""
         number = control.number
         if control.count:
-            self._answer_for(outbox, range(number, number + control.count))
+            self._answer_range(outbox, range(number, number + control.count))
             return
 
         def on_outcome(outcome: str, detail: str) -> None:
@@ -287,7 +292,7 @@ class DeliveryStatus:
 
         self.watch(outbox.origin, number, on_outcome)
 
-    def _answer_for(self, outbox: Outbox, numbers: range) -> None:
+    def _answer_range(self, outbox: Outbox, numbers: range) -> None:
         """Report at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin = outbox.origin
         losses = self._runtime.losses
@@ -297,9 +302,9 @@ class DeliveryStatus:
         elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
             # None of the messages is lost or awaits authorization. So each one has been handled, unless it is still
             # queued or in a running handler.
-            are_open = self._mailboxes.handlers.open_among(origin, numbers)
-            _report_handled(outbox, [number for number in numbers if number not in are_open])
-            for number in sorted(are_open):
+            unfinished = self._mailboxes.handlers.open_among(origin, numbers)
+            _report_handled(outbox, [number for number in numbers if number not in unfinished])
+            for number in sorted(unfinished):
                 # One answer is enough, however often a peer asks.
                 if (origin, number) not in losses.watched:
                     losses.watched.add(origin, number, partial(self._report_one, outbox, number))
@@ -309,6 +314,7 @@ class DeliveryStatus:
                     self.watch(origin, number, partial(self._report_one, outbox, number))
 
     def _report_one(self, outbox: Outbox, number: int, outcome: str, detail: str) -> None:
+        """Report a failure at once. Handled messages are collected, and reported together in the next tick."""
         if outcome != HANDLED:
             if outbox.closed is None:
                 outbox.send_control(OutcomeReport(number, outcome, detail, 1))
@@ -325,8 +331,10 @@ class DeliveryStatus:
         if loss is not None:
             on_outcome(loss.cause, loss.detail)
         elif self._access_check.holds(origin, number, lambda: self.watch(origin, number, on_outcome)):
+            # The message awaits authorization. The access check calls this method again once it has decided.
             return
         elif self.location_of(origin, number):
+            # The message is in a mailbox, or in a running handler.
             self._runtime.losses.watched.add(origin, number, on_outcome)
         elif loss_log.may_have_forgotten(origin.id_prefix, number):
             on_outcome(
@@ -346,8 +354,8 @@ class DeliveryStatus:
 
 def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
     if outbox.closed is None:
-        for run in _ranges(numbers):
-            outbox.send_control(OutcomeReport(run.start, HANDLED, "", len(run)))
+        for number_range in _ranges(numbers):
+            outbox.send_control(OutcomeReport(number_range.start, HANDLED, "", len(number_range)))
 
 
 def _ranges(numbers: Iterable[int]) -> Iterator[range]:

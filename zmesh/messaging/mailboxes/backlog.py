@@ -18,7 +18,7 @@ from zmesh.messaging.mailboxes.batches import Batch, CreditWindow, WaitingBatche
 from zmesh.messaging.mailboxes.handlers import FailureReporter
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
-from zmesh.messaging.protocol.frames import AllowanceUpdate
+from zmesh.messaging.protocol.control import AllowanceUpdate
 
 # Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
 BUFFERED_WINDOWS: Final = 4
@@ -84,6 +84,7 @@ class Backlog:
         if batch.is_durable:
             self._queue.put(batch.priority, batch)
             return batch.left
+        # ``source`` leads to the sender that may be told to pause. A mailbox that drops messages pauses nobody.
         source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
         # Notifying senders may buffer the queued batches, so the new batch is queued afterwards.
         self._notify_senders(
@@ -97,7 +98,8 @@ class Backlog:
         )
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
-            self._drop(batch)
+            self._drop_excess(batch)
+        # Return the credit early if other agents need it: on a link, or if the sender is paused for this agent.
         if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
             batch.is_buffered = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes) > 0
         return 0 if batch.is_buffered else batch.left
@@ -109,21 +111,22 @@ class Backlog:
         """
         if not batch.count_left():
             return
-        rest = batch.rest()
-        rest.agent_id = self._agent_id
-        self._waiting.add(rest)
-        self._queue.put_back(batch.priority, rest)
+        remainder = batch.rest()
+        remainder.agent_id = self._agent_id
+        self._waiting.add(remainder)
+        self._queue.put_back(batch.priority, remainder)
         if not batch.is_durable:
             self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
         if batch.is_of_link and not batch.is_buffered:
-            self._buffered_bytes.move(rest)
+            self._buffered_bytes.move(remainder)
 
     def apply_limit(self, batch: Batch) -> None:
         """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
         if self._overflow is not BLOCK:
-            self._drop(None)
+            self._drop_excess(None)
         elif batch.origin is not None and not batch.is_durable:
-            self._notify_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
+            # ``put_back`` has counted the messages already, so this only checks whether the mailbox is full.
+            self._notify_senders(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
 
     def passed(self, batch: Batch, count: int) -> None:
         """Count messages that went straight to handlers, and tell held senders how much more they may send."""
@@ -188,8 +191,9 @@ class Backlog:
 
     def drop_unwanted(self, now: float) -> None:
         """Drop the batches that have expired, or whose requests nobody waits for. Durable messages stay."""
-        may_end = (each for each in self._queue if each.deadline is not None or each.reply_to is not None)
-        for batch in [batch for batch in may_end if not batch.is_durable and batch.is_useless(now)]:
+        candidates = (batch for batch in self._queue if batch.deadline is not None or batch.reply_to is not None)
+        unwanted = [batch for batch in candidates if not batch.is_durable and batch.is_useless(now)]
+        for batch in unwanted:
             count = batch.left
             self.discard(batch)
             if batch.deadline is not None and now > batch.deadline:
@@ -216,17 +220,18 @@ class Backlog:
         are the exception, and are checked message by message.
         """
         for batch in list(self._queue):
-            rest = list(batch.messages)
-            batch.messages = iter(rest)
-            if rest and rest[0].retained:
-                if refused := [message for message in rest if not is_allowed(message)]:
+            messages = list(batch.messages)
+            batch.messages = iter(messages)
+            if messages and messages[0].retained:
+                refused = [message for message in messages if not is_allowed(message)]
+                if refused:
                     # Move the refused messages to the end, from where ``take_out`` removes them.
-                    batch.messages = iter([*filter(is_allowed, rest), *refused])
+                    batch.messages = iter([*filter(is_allowed, messages), *refused])
                     for message in self.take_out(batch, len(refused)):
                         self._reporter.refused(replace(batch, messages=iter([message])))
-            elif rest and not is_allowed(rest[0]):
+            elif messages and not is_allowed(messages[0]):
                 self.discard(batch)
-                self.stop_counting(batch, len(rest))
+                self.stop_counting(batch, len(messages))
                 self.return_credit(batch, self._reporter.refused(batch))
 
     def close(self) -> list[Batch]:
@@ -249,19 +254,16 @@ class Backlog:
     def _buffer_messages_of(self, outbox: Outbox) -> None:
         """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
         for batch in self._queue:
-            if (
-                batch.origin is not None
-                and batch.origin.outbox is outbox
-                and not batch.is_durable
-                and not batch.is_buffered
-            ):
+            is_from_sender = batch.origin is not None and batch.origin.outbox is outbox
+            if is_from_sender and not batch.is_durable and not batch.is_buffered:
                 self._buffered_bytes.move(batch)
 
-    def _drop(self, newest: Batch | None) -> None:
+    def _drop_excess(self, newest: Batch | None) -> None:
         """Drop messages above the limit, lowest priority first. The batch ``newest`` holds no credit yet."""
         pressure = self._pressure
+        # A single message may exceed the limit on size, or it could never be delivered.
         while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
-            victim = self._victim()
+            victim = self._batch_to_drop()
             size = max(1, victim.credit_bytes)
             excess_bytes = pressure.queued_bytes - self._limit_bytes
             # Find how many messages must go to satisfy both the limit on their number and the limit on their size.
@@ -275,7 +277,7 @@ class Backlog:
                 self.discard(victim)
             self._reporter.overflowed(victim, dropped, notifies_sender=self._overflow is FAIL)
 
-    def _victim(self) -> Batch:
+    def _batch_to_drop(self) -> Batch:
         """The batch to drop from: the oldest or the newest of the lowest priority."""
         oldest = self._overflow is DROP_OLDEST
         return next(batch for batch in self._queue.lowest_first(newest=not oldest) if not batch.is_durable)

@@ -23,6 +23,9 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
     Each message uses ``credit_bytes`` of credit, which ``credit_window`` gets back. Answers go to ``reply_to``, which
     is None unless these are requests.
+
+    ``messages`` is an iterator that the mailbox consumes, so message objects can be created one at a time. If the
+    mailbox cannot handle them all at once, the batch waits in the agent's backlog with the messages that are left.
     """
 
     messages: Iterator[ReceivedMessage]
@@ -55,9 +58,11 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         own = range(self.first, self.end)
         # Intersect the two by iterating over the smaller one.
         fewer, others = (own, numbers) if len(own) < len(numbers) else (numbers, own)
-        if mine := [number for number in fewer if number in others]:
-            self.cancelled = (self.cancelled or {}) | dict.fromkeys(mine)
-        return len([number for number in mine if number >= self.end - self.left])
+        matching = [number for number in fewer if number in others]
+        if matching:
+            self.cancelled = (self.cancelled or {}) | dict.fromkeys(matching)
+        first_waiting = self.end - self.left
+        return len([number for number in matching if number >= first_waiting])
 
     def stream_state_of(self, number: int) -> StreamState:
         if self.stream_state is None:
@@ -80,21 +85,21 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
     def take_alone(self, message: ReceivedMessage) -> None:
         """Make the next loop over ``messages`` yield only ``message``. Later loops get the remaining messages."""
-        rest = self.messages
+        remaining = self.messages
 
         def alone() -> Iterator[ReceivedMessage]:
-            self.messages = rest
+            self.messages = remaining
             yield message
 
         self.messages = alone()
 
     def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
         """Make the next loop over ``messages``, and no later one, call ``prepare`` before it gets each message."""
-        rest = self.messages
+        remaining = self.messages
 
         def prepared() -> Iterator[ReceivedMessage]:
-            self.messages = rest
-            for message in rest:
+            self.messages = remaining
+            for message in remaining:
                 prepare(message)
                 yield message
 
@@ -102,15 +107,15 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
     def drop(self, count: int, *, from_its_end: bool) -> list[ReceivedMessage]:
         """Take ``count`` messages out, from the end or from the beginning."""
-        rest = list(self.messages)
-        self.left = len(rest) - count
+        remaining = list(self.messages)
+        self.left = len(remaining) - count
         if from_its_end:
             self.end -= count
-            self.messages = iter(rest[: self.left])
-            dropped = rest[self.left :]
+            self.messages = iter(remaining[: self.left])
+            dropped = remaining[self.left :]
         else:
-            dropped = rest[:count]
-            self.messages = iter(rest[count:])
+            dropped = remaining[:count]
+            self.messages = iter(remaining[count:])
         return dropped
 
     def count_left(self) -> int:
@@ -153,11 +158,11 @@ class WaitingBatches:
         if batch.origin is None:
             return
         batches = self._by_origin[batch.origin]
-        at = bisect_left(batches, batch.first, key=FIRST)
+        index = bisect_left(batches, batch.first, key=FIRST)
         # Several batches have the same numbers if a published message waits for several agents.
-        while batches[at] is not batch:
-            at += 1
-        del batches[at]
+        while batches[index] is not batch:
+            index += 1
+        del batches[index]
         if not batches:
             del self._by_origin[batch.origin]
 
@@ -165,9 +170,11 @@ class WaitingBatches:
         """Yield ``(batch, waiting)`` for each batch in which some of ``numbers`` wait. ``waiting`` is their range."""
         batches = self._by_origin.get(origin, ())
         start = max(0, bisect_right(batches, numbers.start, key=FIRST) - 1)
-        for at in range(start, len(batches)):
-            batch = batches[at]
+        for index in range(start, len(batches)):
+            batch = batches[index]
             if batch.first >= numbers.stop:
                 return
-            if waiting := range(max(numbers.start, batch.end - batch.left), min(numbers.stop, batch.end)):
+            first_waiting = batch.end - batch.left
+            waiting = range(max(numbers.start, first_waiting), min(numbers.stop, batch.end))
+            if waiting:
                 yield batch, waiting

@@ -53,6 +53,7 @@ class CycleLimiter:
         self._clock = runtime.clock
         self.graph = WaitGraph(runtime.node_id, mailboxes)
         self.limit_bytes = max(MAX_CYCLE_BYTES, MIN_CYCLE_WINDOWS * runtime.window_bytes)
+        # The key is (the sending handler's agent, a description of the destination).
         self._full: dict[tuple[int, str], _FullCycle] = {}
 
     async def admit(
@@ -71,9 +72,10 @@ class CycleLimiter:
         cycle.senders += 1
         try:
             with self.graph.waiting(mailbox.agent_id, receivers):
+                # Only the lock's holder polls the backlog. The other senders queue up behind it.
                 async with cycle.lock:
                     if not cycle.is_deadlocked:
-                        cycle.is_deadlocked = not await self._wait(mailbox, backlog_bytes)
+                        cycle.is_deadlocked = not await self._wait_for_room(mailbox, backlog_bytes)
             size = backlog_bytes()
             if cycle.is_deadlocked and size >= self.limit_bytes:
                 raise cycle_error(mailbox, destination, f"{self.limit_bytes >> 20} MiB are already waiting")
@@ -84,7 +86,7 @@ class CycleLimiter:
             if not cycle.senders and not cycle.is_deadlocked:
                 del self._full[key]
 
-    async def _wait(self, mailbox: Mailbox, backlog_bytes: Callable[[], int]) -> bool:
+    async def _wait_for_room(self, mailbox: Mailbox, backlog_bytes: Callable[[], int]) -> bool:
         """Wait until the backlog is below the limit, or the agent is closed. Returns False in a deadlock."""
         size = backlog_bytes()
         progress_at = self._clock()

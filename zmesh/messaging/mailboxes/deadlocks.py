@@ -65,7 +65,9 @@ class WaitGraph:
 
     def is_caller_awaited(self) -> bool:
         """Whether a suspended handler is known to wait for the current task."""
-        return bool(self._blocking([_WaitingCall(_current_caller(), receivers=list)]))
+        # Only the caller matters here, so the call has no receivers.
+        call = _WaitingCall(_current_caller(), receivers=lambda: [])  # noqa: PIE807
+        return bool(self._blocking([call]))
 
     def is_blocked(self, agent_id: int) -> bool:
         return bool(self._calls_that_block(agent_id))
@@ -105,7 +107,10 @@ class WaitGraph:
         """Return one call for each handler of a blocked agent, and none for any other agent."""
         mailbox = self._mailboxes.get(agent_id)
         calls = self._calls.get(agent_id, {})
-        if mailbox is None or mailbox.is_about_to_start or not 0 < mailbox.running <= len(calls):
+        if mailbox is None or mailbox.is_about_to_start:
+            return []
+        # With fewer waiting calls than running handlers, at least one handler can continue.
+        if not 0 < mailbox.running <= len(calls):
             return []
         blocking = self._blocking(calls)
         return blocking if len(blocking) >= mailbox.running else []
@@ -124,6 +129,7 @@ class WaitGraph:
 
 
 def _current_caller() -> object:
+    """Return the current task or, for a call from a plain function's thread, that function's future."""
     served = SERVED.get()
     if served is None:
         return asyncio.current_task()

@@ -28,7 +28,8 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, Kind, RefusalReport, encodable, encode_failure
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, RefusalReport
+from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import Tracing
 from zmesh.messaging.validation import check_encoding
@@ -39,6 +40,7 @@ logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
 Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
 Declared = TypeVar("Declared", bound=Callable[..., object])
+# ``resumable`` sets this attribute on a handler.
 MARK: Final = "_zmesh_is_resumable"
 # A FAILURE record has this error type if the handler cannot start a stream at an offset.
 NOT_RESUMABLE: Final = "NotResumable"
@@ -52,6 +54,7 @@ CANCEL_GRACE_S: Final = 5.0
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
 ITEM: Final = Kind.ITEM
+# ``EagerStarter.current`` has this value between steps. The type is ``Any``, so that readers need no check for None.
 _NOT_RUNNING: Final[Any] = None
 # A handler may send one message within its node without credit (see ``LocalOutbox.wait_for_room``). In a handler and in
 # the tasks that it starts, this variable holds the record number of the last such message, or 0 if there was none.
@@ -207,6 +210,8 @@ class EagerStarter:
         if initial is None:
             initial = self._context
         loop = self._loop
+
+        # Take the spare task, or create one if there is none that is still alive.
         spare = self._spare
         if spare is None or spare[0].done():
             body = _TaskBody()
@@ -218,6 +223,8 @@ class EagerStarter:
             if context[OWNER] is not initial[OWNER]:
                 context.run(OWNER.set, initial[OWNER])
         self._spare = None
+
+        # Run the coroutine's first step as if that task were running it.
         self.current = task, context
         enter_task(loop, task)
         try:
@@ -235,6 +242,8 @@ class EagerStarter:
         finally:
             leave_task(loop, task)
             self.current = _NOT_RUNNING
+
+        # The coroutine has suspended, so the task takes it over.
         body.coroutine = coroutine
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)
@@ -246,6 +255,7 @@ class EagerStarter:
         A handler may have kept its task, for example to cancel it later, which must not affect another message.
         """
         if self._own_references is None:
+            # Measure the normal count once, in a task that runs no handler. Until then, 0 prevents any reuse.
             self._own_references = 0
             probe = RunningHandler(None)
             probe.task = self._loop.create_task(self._count_own_references(probe), context=self._context.copy())
@@ -294,6 +304,7 @@ class _TaskBody(msgspec.Struct, eq=False):
     handoff: asyncio.Future[None] | None = None
 
     def begin(self, _value: None) -> object:
+        """Run the task's first step: wait for a coroutine, or pass on to the task what the coroutine has yielded."""
         coroutine = self.coroutine
         if coroutine is None:
             self.handoff = asyncio.get_running_loop().create_future()
@@ -422,7 +433,9 @@ class ResponseSender:
         routes = self._routes.get(outbox)
         if routes is None:
             # Drop closed links, which would otherwise keep their unacknowledged frames in memory.
-            self._routes = {each: known for each, known in self._routes.items() if each.closed is None}
+            self._routes = {
+                other_outbox: cached for other_outbox, cached in self._routes.items() if other_outbox.closed is None
+            }
             routes = self._routes[outbox] = {}
         route = routes.get((to_agent, encoding))
         if route is None:
@@ -489,9 +502,9 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
     number = message._number
     async with aclosing(_items_of(result)) as items:
         async for item in items:
-            data = _checked(item, max_bytes)
+            data = _checked_item(item, max_bytes)
             while not source.may_send:
-                await _credit(stream_state)
+                await _wait_for_credit(stream_state)
             # The generator may have caught its cancellation, and continued.
             if message._is_cancelled:
                 return
@@ -511,7 +524,7 @@ async def joined_items(result: object, max_bytes: int) -> bytes:
     size = 0
     async with aclosing(_items_of(result)) as items:
         async for item in items:
-            data.append(_checked(item, max_bytes))
+            data.append(_checked_item(item, max_bytes))
             size += len(data[-1])
             if size > max_bytes:
                 text = f"the reply exceeds {max_bytes} bytes (max_message_bytes)"
@@ -519,7 +532,7 @@ async def joined_items(result: object, max_bytes: int) -> bytes:
     return b"".join(data)
 
 
-async def _credit(stream_state: StreamState) -> None:
+async def _wait_for_credit(stream_state: StreamState) -> None:
     stream_state.waiter = asyncio.get_running_loop().create_future()
     try:
         await stream_state.waiter
@@ -530,21 +543,21 @@ async def _credit(stream_state: StreamState) -> None:
 def _items_of(result: Any) -> Any:
     """The result as an async iterator that can be closed."""
     if is_streamed(result):
-        return result if hasattr(result, "aclose") else _iterated(result)
-    return _single(result)
+        return result if hasattr(result, "aclose") else _as_generator(result)
+    return _yield_unless_none(result)
 
 
-async def _single(result: object) -> AsyncIterator[object]:
+async def _yield_unless_none(result: object) -> AsyncIterator[object]:
     if result is not None:
         yield result
 
 
-async def _iterated(result: AsyncIterator[object]) -> AsyncIterator[object]:
+async def _as_generator(result: AsyncIterator[object]) -> AsyncIterator[object]:
     async for item in result:
         yield item
 
 
-def _checked(item: object, max_bytes: int) -> bytes:
+def _checked_item(item: object, max_bytes: int) -> bytes:
     if not isinstance(item, bytes | bytearray | memoryview):
         raise TypeError(_why_not_run(item) or f"stream items must be bytes, not {type(item).__name__}")
     data = item if type(item) is bytes else bytes(item)
@@ -710,25 +723,29 @@ class FailureReporter:
 
     def closed(self, batch: Batch) -> int:
         """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
-        rest = list(batch.messages)
+        messages = list(batch.messages)
         reply_to = batch.reply_to
-        if rest and not batch.is_durable:
-            self._lose(LossCause.AGENT_CLOSED, rest, "the agent was closed while the message was in its mailbox")
-        for message in rest:
+        if messages and not batch.is_durable:
+            self._lose(LossCause.AGENT_CLOSED, messages, "the agent was closed while the message was in its mailbox")
+        for message in messages:
             self.report_closed(message, reply_to)
-        return len(rest)
+        return len(messages)
 
     def refused(self, batch: Batch) -> int:
         """Report a batch that the policy no longer allows. Returns how many messages it had."""
-        rest = list(batch.messages)
-        who = rest[0].sender_node or ""
-        group = rest[0].group
-        text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
+        messages = list(batch.messages)
+        sender_node = messages[0].sender_node or ""
+        group = messages[0].group
+        text = (
+            explain_refusal(sender_node, Act.PUBLISH, group)
+            if group
+            else explain_refused_message(sender_node, self._agent_id)
+        )
         if not batch.is_durable:  # A durable message returns to the journal, and is authorized again.
-            self._lose(LossCause.REFUSED, rest, text)
-        for message in rest:
+            self._lose(LossCause.REFUSED, messages, text)
+        for message in messages:
             self._refuse_request(message, batch.reply_to, REFUSED, text)
-        return len(rest)
+        return len(messages)
 
     def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
         text = f"agent {self._agent_id} was closed before it handled the request"

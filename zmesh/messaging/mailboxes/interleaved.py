@@ -60,13 +60,17 @@ class InterleavedDelivery:
             direct = 0
         messages = _messages(record_group, direct, first, timestamp, outbox.origin)
         starter = mailboxes.handlers.starter
-        held = 0
+        held = 0  # This many messages still use their sender's credit.
         taken = 0
         starts = 0
-        # Each pass starts one coroutine. Stop when the direct messages are done, or when the coroutines take too few
-        # messages each. ``held`` counts the messages that still use credit.
-        while (starts - 1) * MIN_MESSAGES_PER_START <= taken < direct:
+
+        # Each pass starts one coroutine, which handles messages until a handler suspends or a message must wait.
+        while taken < direct:
+            is_worthwhile = taken >= (starts - 1) * MIN_MESSAGES_PER_START
+            if not is_worthwhile:
+                break
             starts += 1
+            # The batch is empty, and only describes the link. ``run_interleaved`` sets the owner's agent id.
             batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
             work = InterleavedHandlers(None, batch=batch, owner=HandlerOwner(starter.node, 0))
             handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
@@ -79,6 +83,8 @@ class InterleavedDelivery:
                 held += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
             elif work.task is not None:
                 held += work.mailbox.hold_interleaved(work)
+
+        # The remaining messages take the general path, as one record group per run with the same address.
         if taken == len(record_group.payloads):
             return held
         for run, index in split_interleaved(record_group, taken):
@@ -91,14 +97,17 @@ def _messages(
 ) -> Iterator[ReceivedMessage]:
     """The first ``amount`` messages, as ``received_messages`` makes them."""
     addresses = record_group.correlations or []
+    receivers = addresses[0::ADDRESS_FIELDS]
+    senders = addresses[1::ADDRESS_FIELDS]
+    message_types = [MESSAGE_TYPES[number] for number in addresses[2::ADDRESS_FIELDS]]
     return map(
         ReceivedMessage,
-        addresses[1::ADDRESS_FIELDS],
-        addresses[0::ADDRESS_FIELDS],
+        senders,
+        receivers,
         record_group.payloads,
-        [MESSAGE_TYPES[number] for number in addresses[2::ADDRESS_FIELDS]],
+        message_types,
         repeat(timestamp),
-        repeat(0),
+        repeat(0),  # Interleaved messages have no TTL.
         repeat(PRIORITIES[record_group.priority]),
         message_ids(origin.id_prefix, first, amount),
         repeat(record_group.encoding),
@@ -108,5 +117,6 @@ def _messages(
 
 
 def _record_group_of(message: ReceivedMessage) -> RecordGroup:
+    """Wrap one message in a record group, for the general path."""
     fields = message.to_agent or 0, message.from_agent, message.message_type, message.priority
     return with_encoding(RecordGroup(Kind.MESSAGE, *fields, 0, [message.payload]), message.encoding)

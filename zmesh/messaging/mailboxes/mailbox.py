@@ -3,13 +3,16 @@
 ``Mailbox.deliver`` starts a handler for each message at once. For a request, the handler's return value is the reply.
 Messages that cannot be handled yet wait in the ``Backlog``. ``RunningHandlers`` tracks the suspended handlers of the
 whole node, so that they can be cancelled.
+
+A *batch* is a run of messages that arrived together. Each message uses *credit*, a part of its sender's flow control
+window, until it is finished. A handler has *suspended* once it really waits in an ``await``. Throughout this module,
+``work`` is the ``RunningHandler`` with the state of one call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
@@ -20,7 +23,7 @@ from math import inf
 from typing import Any, Final
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import AgentMessage, MessageType, Overflow
+from zmesh.base.model import MessageType, Overflow
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
@@ -37,14 +40,13 @@ from zmesh.messaging.mailboxes.handlers import (
     HandlerOwner,
     ResponseSender,
     RunningHandler,
-    check_no_answer,
-    for_log,
     handler_name,
     is_coroutine_function,
     is_streamed,
     is_unchanged,
     joined_items,
 )
+from zmesh.messaging.mailboxes.outcomes import HandlerOutcomes
 from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.running import RunningHandlers
@@ -54,7 +56,6 @@ from zmesh.messaging.protocol.backpressure import PriorityQueue
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 
-logger = logging.getLogger("zmesh.handlers")
 QUERY: Final = MessageType.QUERY
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
@@ -78,8 +79,9 @@ class Mailbox:
     task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
     from the backlog through ``reader``.
 
-    Five loops call the handler: ``_run`` for one-way messages, ``_answer`` for requests, ``_continue`` for the backlog,
-    ``run_interleaved`` for messages that alternate between agents, and ``_start_deferred`` for requests without a task.
+    Five loops call the handler: ``_run`` for one-way messages, ``_answer`` for requests, ``_handle_backlog`` for
+    waiting messages, ``run_interleaved`` for messages that alternate between agents, and ``_start_deferred`` for
+    requests without a task. They repeat some code, because a shared function would cost a call per message.
     """
 
     def __init__(
@@ -108,25 +110,34 @@ class Mailbox:
         self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
-        # A concurrency of 0 means that the mailbox is paused. ``resume`` then restores the second value.
-        self._concurrency = self._paused_concurrency = concurrency
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
         self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
+        # If set, this may remove messages from each batch before it is delivered.
+        self.filter_batch: Callable[[Batch], None] | None = None
+
         # While messages wait, this optional function replaces the handler. It gets one message, and a deque of the
         # following ones. It may pop further messages from the left of the deque and handle them, in any thread. If it
         # raises, the exception counts as the failure of the last message that it took.
         self.batch_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
+
+        # The backlog starts about ``_max_starts`` handlers per tick of the event loop: see ``_start_backlog``.
         self._max_starts = STARTS_PER_TICK
         self._mean_tick_s = 0.0
-        self._continued = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
-        # If set, this may remove messages from each batch before it is delivered.
-        self.filter_batch: Callable[[Batch], None] | None = None
+        self._task_reuses = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
+        self._postponed_at: float | None = None
+        self._is_start_scheduled = False
+        self._starting_batch: Batch | None = None  # The handlers of this batch are being called right now.
+
+        # A concurrency of 0 means that the mailbox is paused. ``resume`` then restores the second value.
+        self._concurrency = self._paused_concurrency = concurrency
         self._suspended = 0
+        self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
+        self._is_multiplexed = False  # See ``make_multiplexed``.
         self._in_flight = limits.in_flight
         # If true, a full mailbox drops messages instead of making senders wait. Publishers and local senders need no
         # credit to send to such a mailbox.
@@ -140,6 +151,7 @@ class Mailbox:
         # Local and published messages keep this much credit while their handlers are suspended.
         self.running_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
+
         self._stalled_since: float | None = None
         # The subscribers of typed topics describe themselves here, for the incident that reports them as stuck.
         self.subscriber = ""
@@ -147,17 +159,13 @@ class Mailbox:
         # This is true while the backlog is about to move to the agent that replaces this one. ``return_queued`` then
         # does nothing, because returning some messages to their publishers would change their order.
         self.is_handing_over = False
-        self._has_dropped_answer = False
-        self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
-        self._is_multiplexed = False
-        self._postponed_at: float | None = None
-        self._is_start_scheduled = False
-        self._starting_batch: Batch | None = None
+
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
         self._reporter = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, handler=handler
         )
+        self._outcomes = HandlerOutcomes(agent_id, handler, self._starter, self._reporter, statistics)
         # Only ``self.backlog`` modifies this queue. The mailbox keeps a reference to read the queue's length quickly.
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
@@ -259,6 +267,8 @@ class Mailbox:
         self._starting_batch = batch
         self.position = batch.position
         self._handlers.last_started_agent = self.agent_id
+
+        # Choose the loop that calls the handler.
         begin = self._run
         if batch.reply_to is not None:
             begin = self._answer_job if batch.is_job_work else self._answer
@@ -268,6 +278,8 @@ class Mailbox:
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
+
+        # Each pass runs one coroutine, until the batch ends, or a handler suspends or changes its task.
         while True:
             work = RunningHandler(batch.reply_to)
             # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
@@ -277,9 +289,12 @@ class Mailbox:
                     continue
                 break
             work.task = task
-            in_flight += self._hold(batch, work)
+            in_flight += self._track_suspended(batch, work)
             max_starts -= 1
-            if (self._is_saturated or (not max_starts and self._postpone())) and not self.closed:
+            must_stop = self._is_saturated
+            if not must_stop and max_starts == 0:
+                must_stop = self._postpone()
+            if must_stop and not self.closed:
                 self._starting_batch = None
                 # Restore the unfiltered iterator. The backlog does its own check for expired messages.
                 batch.messages = messages
@@ -294,7 +309,7 @@ class Mailbox:
         return in_flight
 
     @staticmethod
-    async def run_interleaved(
+    async def run_interleaved(  # noqa: C901  # A call would slow every message.
         messages: Iterator[ReceivedMessage],
         work: InterleavedHandlers,
         mailboxes: Mapping[int, Mailbox],
@@ -317,14 +332,12 @@ class Mailbox:
         for message in messages:
             work.message = message
             mailbox = find_mailbox(message.to_agent)
-            if (
-                mailbox is None
-                or (handler := mailbox._handler) is None
-                or mailbox._batches.length
-                or mailbox._is_saturated
-                or mailbox.backlog.held
-                or (node_id, message.from_agent, message.to_agent) not in admitted
-            ):
+            if mailbox is None or mailbox._handler is None:
+                work.mailbox = None
+                return
+            handler = mailbox._handler
+            is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held
+            if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
                 work.mailbox = None
                 return
             mailbox.delivered += 1
@@ -339,15 +352,15 @@ class Mailbox:
                 if mailbox._always_awaitable or (result is not None and inspect.isawaitable(result)):
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
                 if result is not None and (type(result) is not bytes or message.message_type is QUERY):
-                    mailbox._discard(message, result)
+                    mailbox._outcomes.discard_result(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                mailbox._stopped(batch, message, error, work)
+                mailbox._report_interruption(batch, message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                mailbox._raised(batch, message, error, work)
+                mailbox._outcomes.report_exception(batch, message, error, work)
             if work.task is not None:
                 if mailbox.backlog:
                     del task  # A further reference would prevent the reuse of the task.
-                    batch = await mailbox._continue(handler, batch, work)
+                    batch = await mailbox._handle_backlog(handler, batch, work)
                 mailbox._finished(batch, work)
                 return
             mailbox._starting_batch = None
@@ -362,7 +375,7 @@ class Mailbox:
         Returns the number of messages (0 or 1) that have not released their credit yet.
         """
         self._starting_batch = None
-        return self._hold(work.batch, work)
+        return self._track_suspended(work.batch, work)
 
     def _postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
@@ -380,7 +393,7 @@ class Mailbox:
             self._is_start_scheduled = True
             self._starter.call_soon(self._start_backlog)
 
-    def _hold(self, batch: Batch, work: RunningHandler) -> int:
+    def _track_suspended(self, batch: Batch, work: RunningHandler) -> int:
         """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.
 
         All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
@@ -393,7 +406,8 @@ class Mailbox:
             handlers.unindexed[work] = None
         else:
             handlers.began(work)
-        if (deadline := work.message._deadline) is not None and deadline < handlers.earliest_deadline:
+        deadline = work.message._deadline
+        if deadline is not None and deadline < handlers.earliest_deadline:
             handlers.wake_at(deadline)
         self._suspended += 1
         room = 0
@@ -503,15 +517,15 @@ class Mailbox:
                     work.message = message
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
                 if result is not None and (type(result) is not bytes or message.message_type is QUERY):
-                    self._discard(message, result)
+                    self._outcomes.discard_result(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._stopped(batch, message, error, work)
+                self._report_interruption(batch, message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._raised(batch, message, error, work)
+                self._outcomes.report_exception(batch, message, error, work)
             if work.task is not None:
                 if self._batches.length:
                     del task  # A further reference would prevent the reuse of the task.
-                    batch = await self._continue(handler, batch, work)
+                    batch = await self._handle_backlog(handler, batch, work)
                 self._finished(batch, work)
                 return
             # This hot path inlines ``is_unchanged``.
@@ -523,41 +537,51 @@ class Mailbox:
             work.has_changed_task = True
             return
 
-    async def _continue(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:
-        """Handle waiting messages in the task of a handler that has returned. Returns the batch of the last one."""
+    async def _handle_backlog(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:  # noqa: C901
+        """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
+
+        This saves creating a task per message. ``_start_backlog`` later handles whatever this loop leaves.
+        """
         work.batch = batch
         backlog = self.backlog
         previous = None
-        # Continue while the next message needs no special treatment, the mailbox is within its limits on handlers and
-        # credit, and the previous handler has left this task unchanged.
-        while (
-            (waiting := self._batches.peek_if_uniform()) is not None
-            and (waiting is previous or self._is_plain(waiting))
-            and self._suspended <= self._concurrency
-            and (self._suspended <= STARTS_PER_TICK or self._continued < self._max_starts)  # Surplus tasks end.
-            and not (self._held_credit_bytes or self._unmetered_bytes or work.is_given_up)
-            and self._starter.is_reusable(work, self._context)
-        ):
-            if waiting is previous and not (work.key or self._watched.callbacks or backlog.on_ready):
-                # This hot path inlines ``_advance`` for two messages of the same batch.
+        while True:
+            waiting = self._batches.peek_if_uniform()
+            if waiting is None:  # The backlog is empty, or may have several priorities.
+                break
+            is_same_batch = waiting is previous
+            if not is_same_batch and not self._is_plain(waiting):
+                break
+            is_over_limit = self._suspended > self._concurrency
+            # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
+            is_surplus_task = self._suspended > STARTS_PER_TICK and self._task_reuses >= self._max_starts
+            needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
+            if is_over_limit or is_surplus_task or needs_memory_check:
+                break
+            if work.is_given_up or not self._starter.is_reusable(work, self._context):
+                break
+
+            needs_bookkeeping = work.key or self._watched.callbacks or backlog.on_ready
+            if is_same_batch and not needs_bookkeeping:
+                # This hot path inlines ``_take_next_message`` for two messages of the same batch.
                 work.message = next(waiting.messages)
                 self._stalled_since = None
                 self.position = waiting.position
-                self._continued += 1
+                self._task_reuses += 1
                 backlog.take_message(waiting)
             else:
-                self._advance(work, waiting)
+                self._take_next_message(work, waiting)
                 previous = waiting
             try:
                 result: Any = handler(work.message) if self.batch_handler is None else self._run_prefetching(work)
                 if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
                     result = await result
                 if result is not None and (type(result) is not bytes or work.message.message_type is QUERY):
-                    self._discard(work.message, result)
+                    self._outcomes.discard_result(work.message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._stopped(work.batch, work.message, error, work)
+                self._report_interruption(work.batch, work.message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._raised(work.batch, work.message, error, work)
+                self._outcomes.report_exception(work.batch, work.message, error, work)
         return work.batch
 
     def _is_plain(self, batch: Batch) -> bool:
@@ -565,16 +589,14 @@ class Mailbox:
         is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
 
-    def _advance(self, work: RunningHandler, waiting: Batch) -> None:
+    def _take_next_message(self, work: RunningHandler, waiting: Batch) -> None:
         """Finish the current message of ``work``, and give it the next one from the first batch, ``waiting``."""
         batch = work.batch
         keeps_credit = False
-        if (
-            batch.credit_window is waiting.credit_window
-            and batch.credit_bytes == waiting.credit_bytes
-            and batch.priority == waiting.priority
-            and not (work.key or self._watched.callbacks or self.backlog.on_ready)
-        ):
+        has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
+        # ``_finished`` must run if the handler is indexed by its message, or if anything waits for its end.
+        needs_bookkeeping = work.key or self._watched.callbacks or self.backlog.on_ready
+        if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
             # The new message inherits the slot and the credit of the old one, so its own credit is returned.
             work.message = next(waiting.messages)
             self._stalled_since = None
@@ -584,9 +606,9 @@ class Mailbox:
             work.batch = waiting.rest()
             work.key = None
             work.is_buffered = False
-            keeps_credit = self._hold(work.batch, work) > 0
+            keeps_credit = self._track_suspended(work.batch, work) > 0
         self.position = waiting.position
-        self._continued += 1
+        self._task_reuses += 1
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
     async def _run_prefetching(self, work: RunningHandler) -> None:
@@ -606,25 +628,10 @@ class Mailbox:
             self._prefetch = None
             self._last_prefetched = prefetch.withdraw()
             for _ in range(self._last_prefetched):
-                self._advance(prefetch.work, self.backlog.first())
-
-    def _discard(self, message: ReceivedMessage, result: object) -> None:
-        """Drop what a handler has returned for a one-way message, and report it if it looks like an answer."""
-        check_no_answer(message, result)
-        if (
-            message.message_type is QUERY
-            and isinstance(result, bytes | bytearray | str | dict | AgentMessage)
-            and result
-        ):
-            self.report_dropped_answer()
+                self._take_next_message(prefetch.work, self.backlog.first())
 
     def report_dropped_answer(self) -> None:
-        """Count an answer to a one-way QUERY, and log the agent's first."""
-        self._statistics.unwanted_replies += 1
-        if not self._has_dropped_answer:
-            self._has_dropped_answer = True
-            advice = "its sender must use request() to get it"
-            logger.warning("the answer of agent %d to a one-way QUERY is dropped: %s", self.agent_id, advice)
+        self._outcomes.report_dropped_answer()
 
     async def _answer_job(self, batch: Batch, work: RunningHandler) -> None:
         with JobWork():
@@ -654,7 +661,8 @@ class Mailbox:
                 request._deadline = deadline
                 now = clock()
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
-                if not ((is_usual and now <= in_time_until) or self._reporter.admit(batch, request, now)):
+                needs_check = not is_usual or now > in_time_until
+                if needs_check and not self._reporter.admit(batch, request, now):
                     continue
                 message = work.message = request
                 try:
@@ -662,13 +670,13 @@ class Mailbox:
                     if always_awaitable:
                         result = await result
                     if batch.is_stream or (type(result) is not bytes and result is not None):
-                        result = await self._complete(batch, reply_to, message, result, work)
+                        result = await self._produce_reply(batch, reply_to, message, result, work)
                     if not batch.is_stream and not work.is_orphan:
                         answer(reply_to, message, result)
                 except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                    self._stopped(batch, message, error, work)
+                    self._report_interruption(batch, message, error, work)
                 except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                    self._raised(batch, message, error, work)
+                    self._outcomes.report_exception(batch, message, error, work)
                 if work.task is not None:
                     self._finished(batch, work)
                     return
@@ -689,7 +697,7 @@ class Mailbox:
             # The last handler overran its deadline. It never suspended, so it could not be cancelled in time.
             self.failures.answered_late()
 
-    async def _complete(
+    async def _produce_reply(
         self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
         """Produce the reply from a handler's ``result``, which may be an awaitable or a generator.
@@ -715,17 +723,16 @@ class Mailbox:
         # busy event loop would starve this mailbox.
         self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
         self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
-        max_starts = self._max_starts - self._continued
-        self._continued = 0
+        max_starts = self._max_starts - self._task_reuses
+        self._task_reuses = 0
         self._is_start_scheduled = False
         self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
             self._postpone()
-        while (
-            self.backlog
-            and not (self._is_saturated or self._is_start_scheduled or self.closed)
-            and self._handler is not None
-        ):
+
+        while self.backlog and self._handler is not None:
+            if self._is_saturated or self._is_start_scheduled or self.closed:
+                break
             batch = self.backlog.take()
             before = batch.left
             in_flight = 0
@@ -757,29 +764,13 @@ class Mailbox:
     def record_progress(self) -> None:
         self._stalled_since = None
 
-    def _was_stopped(self, work: RunningHandler) -> bool:
-        """Whether the handler that has just ended was cancelled on purpose."""
-        return work.task is not None and (work.is_given_up or self._starter.is_closing)
-
-    def _raised(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
-        """Report a handler's exception. An exception after a cancellation is logged, but not sent to the requester."""
-        if not self._was_stopped(work):
-            self._reporter.failed(batch, message, error)
-        else:
-            logger.error(
-                "%s raised an exception after it was cancelled (%s)",
-                handler_name(self._handler),
-                for_log(message),
-                exc_info=error,
-            )
-            self._reporter.cancelled(batch, message, work)
-        release_locals(error)
-
-    def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
+    def _report_interruption(
+        self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler
+    ) -> None:
         """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler."""
         if isinstance(error, GeneratorExit):  # The event loop has ended, so nothing can be sent.
             raise error
-        if self._was_stopped(work) and isinstance(error, asyncio.CancelledError):
+        if self._outcomes.was_cancelled(work) and isinstance(error, asyncio.CancelledError):
             self._reporter.cancelled(batch, message, work)
         else:
             self._reporter.failed(batch, message, error)
@@ -827,7 +818,7 @@ class Mailbox:
                 self._answers.answer(reply_to, message, reply)
                 continue
             work.task = reply
-            in_flight += self._hold(batch, work)
+            in_flight += self._track_suspended(batch, work)
             if self._is_saturated:
                 break
         self._starting_batch = None
@@ -863,10 +854,10 @@ class Mailbox:
         self._finished(batch, work)
 
     def _fail_deferred(self, batch: Batch, work: RunningHandler, error: BaseException) -> None:
-        if isinstance(error, asyncio.CancelledError) and self._was_stopped(work):
+        if isinstance(error, asyncio.CancelledError) and self._outcomes.was_cancelled(work):
             self._reporter.cancelled(batch, work.message, work)
         else:
-            self._raised(batch, work.message, error, work)
+            self._outcomes.report_exception(batch, work.message, error, work)
         self._finished(batch, work)
         if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
@@ -881,10 +872,10 @@ class Mailbox:
         if not self._concurrency or self.is_handing_over:
             return
         self.end_prefetch()
-        for batch in [each for each in self.backlog if each.origin is origin and each.end > first]:
-            rest = list(batch.messages)
-            batch.messages = iter(rest)
-            if rest and rest[0]._group is not None:
+        for batch in [queued for queued in self.backlog if queued.origin is origin and queued.end > first]:
+            remaining = list(batch.messages)
+            batch.messages = iter(remaining)
+            if remaining and remaining[0]._group is not None:
                 messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
                 self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 

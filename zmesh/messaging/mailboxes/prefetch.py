@@ -37,6 +37,7 @@ class Prefetch:
         for batch in batches:
             if len(self.messages) >= size:
                 break
+            # This makes ``batch.messages`` a list iterator, which can be copied without being consumed.
             batch.count_left()
             self.messages.extend(islice(copy(batch.messages), size - len(self.messages)))
         self._offered = len(self.messages)

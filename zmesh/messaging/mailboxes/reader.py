@@ -1,4 +1,9 @@
-"""Serves agents without a handler, which read their messages with ``async for`` and answer with ``Agent.reply``."""
+"""Serves agents without a handler, which read their messages with ``async for`` and answer with ``Agent.reply``.
+
+A *reader* is a task that iterates over an agent. ``BacklogReader`` gives each waiting message to one reader. A request
+then stays in ``UnansweredRequests`` until it is answered, and a durable message in ``ReadMessages`` until it is
+confirmed. The attribute ``_reply_to`` of such a message is set for as long as an answer is owed.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +112,7 @@ class BacklogReader:
         return None
 
     def wake(self) -> None:
+        """Wake the reader that has waited longest."""
         while self.waiters:
             reader = self.waiters.popleft()
             if not reader.done():
@@ -199,6 +205,7 @@ class ReadMessages:
             self._end(task)
 
     def _end(self, task: asyncio.Task[Any] | None) -> None:
+        """Confirm the last message of a task, or report it as failed if the task has raised an exception."""
         message = self._open.pop(task, None)
         if message is None or message._reply_to is None:
             return

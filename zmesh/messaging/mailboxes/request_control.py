@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from zmesh.messaging.mailboxes.mailbox import (
-    Mailbox,
-)
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.outbox import Outbox, StreamState
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
@@ -56,22 +55,30 @@ class RequestControl:
     def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
         """Cancel requests. A CANCEL record for a one-way message asks for a queue group's messages to be returned."""
         mailbox = self._mailboxes.get(to_agent)
-        if mailbox is not None and (queued := [number for number in numbers if self._is_one_way(outbox, number)]):
-            mailbox.return_queued(outbox.origin, min(queued))
-            numbers = [number for number in numbers if number not in queued]
-        waiting = [
-            number for number in numbers if not self._handlers.give_up(self._handlers.find(outbox.origin, number))
-        ]
+        if mailbox is not None:
+            one_way = [number for number in numbers if self._is_one_way(outbox, number)]
+            if one_way:
+                mailbox.return_queued(outbox.origin, min(one_way))
+                numbers = [number for number in numbers if number not in one_way]
+
+        waiting = []
+        for number in numbers:
+            was_running = self._handlers.give_up(self._handlers.find(outbox.origin, number))
+            if not was_running:
+                waiting.append(number)
         if waiting and mailbox is not None:
             self._cancel_waiting(mailbox, outbox, dict.fromkeys(waiting))
 
     def _cancel_waiting(self, mailbox: Mailbox, outbox: Outbox, numbers: dict[int, None]) -> None:
         """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
-        among = self._handlers.waiting.among
-        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
+        batches: dict[Batch, None] = {}
+        for number in numbers:
+            for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
+                batches[batch] = None
         for batch in batches:
             if batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
-                mailbox.failures.given_up(batch.deadline, batch.cancel(numbers))
+                cancelled_count = batch.cancel(numbers)
+                mailbox.failures.given_up(batch.deadline, cancelled_count)
         for message in mailbox.reader.unanswered.cancel(outbox, numbers):
             mailbox.failures.given_up(message._deadline)
 

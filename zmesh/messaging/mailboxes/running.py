@@ -89,8 +89,8 @@ class RunningHandlers:
         Do not call this from a handler, because a handler is only tracked once it suspends.
         """
         self._index_all()
-        works = self._by_message
-        found = {number for number in numbers if (origin, number) in works} if works else set()
+        by_message = self._by_message
+        found = {number for number in numbers if (origin, number) in by_message} if by_message else set()
         for _, waiting in self.waiting.among(origin, numbers):
             found.update(waiting)
         return found
@@ -103,10 +103,10 @@ class RunningHandlers:
         self._index_all()
         tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
         self._running = {work: None for work in self._running if work.task is sparing}
-        deferred = [each for each in tasks if not isinstance(each, asyncio.Task)]
+        deferred = [task for task in tasks if not isinstance(task, asyncio.Task)]
         for reply in deferred:
             reply.cancel()
-        await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
+        await self.starter.close(sparing, [task for task in tasks if isinstance(task, asyncio.Task)])
         if deferred:
             # Let the event loop run the callbacks of the replies that were just cancelled.
             await asyncio.sleep(0)
@@ -153,7 +153,7 @@ class RunningHandlers:
     def handle_timeout(self, now: float) -> float:
         """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
         if now > self.earliest_deadline:
-            self._stop_late(now)
+            self._cancel_overdue(now)
         if now >= self._earliest_progress:
             self._earliest_progress = inf
             for work in self.watched.values():
@@ -170,7 +170,7 @@ class RunningHandlers:
             outbox.append_progress(work.message)
         self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
 
-    def _stop_late(self, now: float) -> None:
+    def _cancel_overdue(self, now: float) -> None:
         self.earliest_deadline = inf
         self._index_all()
         for work in list(self._by_message.values()):

@@ -98,27 +98,22 @@ class Mailboxes(dict[int, Mailbox]):
         incidents = self._runtime.incidents
         stuck_before = self._stuck_agents
         self._stuck_agents = {}
-        behind = [each for each in self.values() if each.backlog or (each.subscriber and each.is_subscriber_busy)]
-        for mailbox in behind:
+        busy_mailboxes = [
+            mailbox
+            for mailbox in self.values()
+            if mailbox.backlog or (mailbox.subscriber and mailbox.is_subscriber_busy)
+        ]
+        for mailbox in busy_mailboxes:
             agent_id = mailbox.agent_id
             waited_s = mailbox.sweep(now)
             if waited_s >= mailbox.stuck_after_s:
                 self._stuck_agents[agent_id] = None
-                reason = (
-                    f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
-                    f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
-                    "concurrency"
-                )
-                if mailbox.subscriber:
-                    reason = (
-                        f"{mailbox.subscriber} has not finished an event for {waited_s:.0f} s (events waiting: "
-                        f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
-                    )
+                reason = _describe_stuck(mailbox, waited_s)
                 incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
         for agent_id in stuck_before:
             if agent_id not in self._stuck_agents:
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
-        return self._sweep_at if behind else inf
+        return self._sweep_at if busy_mailboxes else inf
 
     def open(
         self,
@@ -171,13 +166,14 @@ class Mailboxes(dict[int, Mailbox]):
         if now < self._recheck_at:
             return self._recheck_at
         access = self._runtime.access
-        is_last = now >= self._recheck_until
+        is_last_check = now >= self._recheck_until
         senders_to_check = self._undecided
         undecided: dict[tuple[str, int], None] = {}
         self._recheck_at = inf
         self._undecided = undecided
 
         def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
+            """Authorize a message. If its sender is unknown, schedule another check and return ``if_unknown``."""
             node_id = message.sender_node or ""
             to_agent = message.to_agent
             if senders_to_check is not None and (node_id, message.from_agent) not in senders_to_check:
@@ -186,13 +182,27 @@ class Mailboxes(dict[int, Mailbox]):
                 verdict = access.may_send(node_id, message.from_agent, to_agent)
             else:
                 verdict = access.may_publish(node_id, message.group, message.from_agent)
-            if verdict is None and not is_last:
+            if verdict is None and not is_last_check:
                 undecided[node_id, message.from_agent] = None
                 self._recheck_at = now + RECHECK_POLICY_S
             return if_unknown if verdict is None else verdict
 
-        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
+        keeps_unknown_streams = not is_last_check or access.is_suspended
+        self.handlers.refuse(partial(is_allowed, if_unknown=keeps_unknown_streams), access.explain_ended)
         for mailbox in self.values():
             mailbox.end_prefetch()
             mailbox.backlog.refuse(is_allowed)
         return self._recheck_at
+
+
+def _describe_stuck(mailbox: Mailbox, waited_s: float) -> str:
+    """Return the text of the incident about an agent whose handlers do not return."""
+    if mailbox.subscriber:
+        return (
+            f"{mailbox.subscriber} has not finished an event for {waited_s:.0f} s (events waiting: "
+            f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
+        )
+    return (
+        f"agent {mailbox.agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
+        f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its concurrency"
+    )

@@ -4,7 +4,8 @@ Nothing here opens a socket, reads a clock or waits. A state machine gets the ti
 returns *effects* that its driver, in a sibling package, carries out. So the same code runs in a node, in unit tests and
 in the simulator. docs/spec/ specifies the formats.
 
-- ``frames``: the frames of links and topics, and the control messages between nodes.
+- ``frames``: the frames of links and topics.
+- ``control``: the control messages between nodes.
 - ``progress``: the progress report of a handler.
 - ``session``: ordered delivery between two nodes: numbers, acknowledgements, credit and reassembly.
 - ``congestion``: how many bytes a link may have in flight, so that urgent messages pass on slow paths.

@@ -29,15 +29,15 @@ class PriorityQueue(Generic[T]):
     least recently.
     """
 
-    __slots__ = ("_contests", "_last", "_queues", "_served", "length")
+    __slots__ = ("_contested_choices", "_last_served", "_queues", "_sole_priority", "length")
 
     def __init__(self) -> None:
         self._queues: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
         self.length = 0  # Hot paths read this, because ``bool`` and ``len`` would call a method.
-        self._last = 0  # ``choose`` last found only items of this priority.
-        self._contests = 0  # Counts the choices between several priorities.
-        # For each priority, this holds the value of ``_contests`` when it was last served ahead of a higher priority.
-        self._served = [0] * PRIORITIES
+        self._sole_priority = 0  # ``choose`` last found only items of this priority.
+        self._contested_choices = 0  # Counts the choices between several priorities.
+        # For each priority, this holds that count from when it was last served ahead of a higher priority.
+        self._last_served = [0] * PRIORITIES
 
     def __len__(self) -> int:
         return self.length
@@ -62,19 +62,19 @@ class PriorityQueue(Generic[T]):
 
     def choose(self) -> int:
         """The priority to serve now. Raises ``IndexError`` if the queue is empty."""
-        if len(self._queues[self._last]) == self.length:
+        if len(self._queues[self._sole_priority]) == self.length:
             # Usually, all items have the same priority.
-            return self._last
+            return self._sole_priority
         waiting = [priority for priority, queue in enumerate(self._queues) if queue]
         if len(waiting) == 1:
-            self._last = waiting[0]
-            return self._last
+            self._sole_priority = waiting[0]
+            return self._sole_priority
         highest = waiting.pop()
-        self._contests += 1
-        if self._contests % FAIRNESS_INTERVAL:
+        self._contested_choices += 1
+        if self._contested_choices % FAIRNESS_INTERVAL:
             return highest
-        lower = min(waiting, key=self._served.__getitem__)
-        self._served[lower] = self._contests
+        lower = min(waiting, key=self._last_served.__getitem__)
+        self._last_served[lower] = self._contested_choices
         return lower
 
     def first(self, priority: int) -> T | None:
@@ -86,7 +86,7 @@ class PriorityQueue(Generic[T]):
 
         For speed, this checks only the priority that ``choose`` has last found to be the only one.
         """
-        queue = self._queues[self._last]
+        queue = self._queues[self._sole_priority]
         return queue[0] if queue and len(queue) == self.length else None
 
     def of(self, priority: int) -> Iterator[T]:
@@ -156,11 +156,11 @@ class TicketQueue(PriorityQueue[W]):
         A sender in a loop uses up the room of those that are woken after it, so only the first one is sure to send.
         The lower priorities therefore take turns to begin every eighth round.
         """
-        if len(self._queues[self._last]) == self.length:
-            return self._last
+        if len(self._queues[self._sole_priority]) == self.length:
+            return self._sole_priority
         *lower, highest = [priority for priority, queue in enumerate(self._queues) if queue]
         if not lower:
-            self._last = highest
+            self._sole_priority = highest
             return highest
         self._contested_rounds += 1
         turn, remainder = divmod(self._contested_rounds, FAIRNESS_INTERVAL)
@@ -193,26 +193,26 @@ class FullMailbox(Generic[Waiter]):
 
     def __init__(self) -> None:
         self.level = -1  # Messages up to this priority must wait.
-        self._left = 0  # The receiver still allows this many messages.
+        self._allowance = 0  # The receiver still allows this many messages.
         self._waiting: PriorityQueue[Waiter] = PriorityQueue()
 
     def update_allowance(self, priority: int, allowance: int) -> list[Waiter]:
         """Process the receiver's new allowance. Returns the senders that may continue, in order."""
         self.level = priority
-        self._left += allowance
+        self._allowance += allowance
         return self._release_senders()
 
     @property
     def has_allowance(self) -> bool:
-        return self._left > 0 and not self._waiting
+        return self._allowance > 0 and not self._waiting
 
     def may_send(self, priority: int) -> bool:
         """Whether a message may be sent at once. If so, it counts against the allowance."""
         if priority > self.level:
             return True
-        if self._waiting.length or not self._left:
+        if self._waiting.length or not self._allowance:
             return False
-        self._left -= 1
+        self._allowance -= 1
         return True
 
     def wait(self, priority: int, who: Waiter) -> None:
@@ -220,7 +220,7 @@ class FullMailbox(Generic[Waiter]):
 
     def give_back(self) -> list[Waiter]:
         """Return the allowance of a sender that sent nothing. Returns the senders that may continue instead."""
-        self._left += 1
+        self._allowance += 1
         return self._release_senders()
 
     def free(self) -> list[Waiter]:
@@ -230,18 +230,18 @@ class FullMailbox(Generic[Waiter]):
     def _release_senders(self) -> list[Waiter]:
         released = []
         while self._waiting:
-            priority = self._waiting.choose() if self._left else self._passing()
+            priority = self._waiting.choose() if self._allowance else self._highest_exempt_priority()
             if priority is None:
                 break
-            who = self._waiting.take_from(priority)
-            if who.is_over():
+            waiter = self._waiting.take_from(priority)
+            if waiter.is_over():
                 continue
             if priority <= self.level:
-                self._left -= 1
-            released.append(who)
+                self._allowance -= 1
+            released.append(waiter)
         return released
 
-    def _passing(self) -> int | None:
+    def _highest_exempt_priority(self) -> int | None:
         """The highest waiting priority that the receiver no longer holds back."""
         urgent = (priority for priority in range(CRITICAL, self.level, -1) if self._waiting.first(priority) is not None)
         return next(urgent, None)
@@ -309,7 +309,11 @@ class MailboxBackpressure(Generic[S]):
     def arrived(
         self, source: S | None, count: int, size: int, priority: int = NORMAL, *, is_crowded: bool = False
     ) -> list[SenderAllowance[S]]:
-        """Add ``count`` messages of ``size`` bytes in total. ``source`` is None if there is no sender to notify."""
+        """Add ``count`` messages of ``size`` bytes in total. ``source`` is None if there is no sender to notify.
+
+        The sender is told to wait if the mailbox is full, or if ``is_crowded`` says that the buffer of its link is
+        filling up. It is told again only if higher priorities must now wait too.
+        """
         self.queued += count
         self.queued_bytes += size
         if size:
@@ -377,10 +381,11 @@ class MailboxBackpressure(Generic[S]):
         allotment = max(1, room // len(self.held))
         updates: list[SenderAllowance[S]] = []
         for source, held in list(self.held.items()):
-            if not self.queued and held.granted * 2 > allotment:
+            has_over_half_left = held.granted * 2 > allotment
+            if not self.queued and has_over_half_left:
                 del self.held[source]
                 updates.append(SenderAllowance(source, CRITICAL, None))
-            elif held.granted * 2 <= allotment or held.level > NORMAL:
+            elif not has_over_half_left or held.level > NORMAL:
                 more = max(0, allotment - held.granted)
                 held.granted = held.granted + more
                 held.level = NORMAL

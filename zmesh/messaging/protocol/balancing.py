@@ -58,12 +58,12 @@ class Breaker:
     failed probe doubles the cool-down.
     """
 
-    __slots__ = ("_cool_down_s", "_in_a_row", "_is_open", "_is_probing", "_retry_at", "_window")
+    __slots__ = ("_consecutive_failures", "_cool_down_s", "_is_open", "_is_probing", "_retry_at", "_window")
 
     def __init__(self) -> None:
         self._is_open = False
         self._is_probing = False
-        self._in_a_row = 0
+        self._consecutive_failures = 0
         self._cool_down_s = COOL_DOWN.first_s
         self._retry_at = 0.0
         self._window = _Window()
@@ -108,8 +108,9 @@ class Breaker:
         if self._is_open or has_failed is None:
             # An open breaker ignores requests that began before it opened, because their outcomes are stale.
             return False
-        self._in_a_row = self._in_a_row + 1 if has_failed else 0
-        if not self._window.count(now, has_failed) and self._in_a_row < FAILURES_IN_A_ROW:
+        self._consecutive_failures = self._consecutive_failures + 1 if has_failed else 0
+        is_rate_too_high = self._window.count(now, has_failed)
+        if not is_rate_too_high and self._consecutive_failures < FAILURES_IN_A_ROW:
             return False
         self._open(now, COOL_DOWN.first_s, jitter)
         return True
@@ -125,7 +126,7 @@ class Breaker:
                 self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
             return False
         self._is_open = False
-        self._in_a_row = 0
+        self._consecutive_failures = 0
         self._window = _Window()
         return True
 
@@ -214,7 +215,7 @@ class Chooser(Generic[T]):
         self._fraction = 0.0
         # The caches below are derived from this list of candidates, and are rebuilt when ``choose`` gets a different
         # list object.
-        self._seen: Sequence[T] | None = None
+        self._indexed_candidates: Sequence[T] | None = None
         self._total_weights: list[int] = []
         self._near: list[T] = []
         # This lists the candidates twice, so that a slice can wrap around.
@@ -222,7 +223,7 @@ class Chooser(Generic[T]):
         self._present: dict[T, None] = {}
         self._rendezvous_cache: dict[str, T] = {}
         self._sessions: OrderedDict[str, T] = OrderedDict()
-        self._table: dict[Choice, Callable[[Sequence[T], str], T]] = {
+        self._strategies: dict[Choice, Callable[[Sequence[T], str], T]] = {
             Choice.ROUND_ROBIN: self._round_robin,
             Choice.RANDOM: self._random,
             Choice.LEAST_OUTSTANDING: self._least_outstanding,
@@ -234,12 +235,12 @@ class Chooser(Generic[T]):
         }
 
     def choose(self, candidates: Sequence[T], choice: Choice, key: str = "") -> T:
-        if candidates is not self._seen:
+        if candidates is not self._indexed_candidates:
             self._index_candidates(candidates)
-        return self._table[choice](candidates, key)
+        return self._strategies[choice](candidates, key)
 
     def _index_candidates(self, candidates: Sequence[T]) -> None:
-        self._seen = candidates
+        self._indexed_candidates = candidates
         self._total_weights = list(accumulate(target.weight for target in candidates))
         lowest = min(target.distance for target in candidates)
         self._near = [target for target in candidates if target.distance == lowest]
@@ -260,7 +261,8 @@ class Chooser(Generic[T]):
         start = self._next_index % len(candidates)
         self._next_index += 1
         best = candidates[start]
-        if lowest := best.outstanding:
+        lowest = best.outstanding
+        if lowest:
             for target in self._ring[start + 1 : start + len(candidates)]:
                 if target.outstanding < lowest:
                     best = target
@@ -345,7 +347,7 @@ class AckTimer:
             self._acked = acked
             self.waited_s = 0.0
             self.idle_s = 0.0
-            self._measured(0.0 if self._oldest_at is None else now - self._oldest_at)
+            self._add_sample(0.0 if self._oldest_at is None else now - self._oldest_at)
         elif oldest_at is None:
             self.idle_s += step_s
         else:
@@ -353,7 +355,7 @@ class AckTimer:
             self.idle_s = 0.0
         self._oldest_at = oldest_at
 
-    def _measured(self, round_trip_s: float) -> None:
+    def _add_sample(self, round_trip_s: float) -> None:
         # Cap the sample, so that one outage does not inflate the estimate.
         round_trip_s = min(round_trip_s, 2 * self.late_after_s)
         self._round_trip_s += SMOOTHING_GAIN * (round_trip_s - self._round_trip_s)
@@ -475,4 +477,5 @@ class RequestPlan:
         """Finish the request with the most informative outcome. If no agent was asked, the attempt number is 0."""
         self._hedge_at = None
         ended = self._ended
-        return [FinishRequest(max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0))]
+        best = max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0)
+        return [FinishRequest(best)]

@@ -88,15 +88,15 @@ class CongestionWindow:
     """
 
     __slots__ = (
-        "_base_at",
-        "_base_bytes",
-        "_base_s",
         "_draining_since",
         "_earlier_bytes",
+        "_min_in_flight_bytes",
+        "_min_one_way_s",
+        "_min_round_trip_s",
         "_mode",
-        "_one_way_base_s",
         "_period_ends_at",
         "_progress_at",
+        "_queue_empty_at",
         "_queued_since",
         "_recent_bytes",
         "_valid_from",
@@ -115,24 +115,26 @@ class CongestionWindow:
         self._valid_from = -inf
         self._progress_at = -inf
         self._forget_path()
-        self._restart()
+        self._reset_window()
 
     def _forget_path(self) -> None:
+        """Discard the measured delays of the network path."""
         # A frame is timed only if at least this many bytes are in flight. The threshold starts at 0, so that a new
         # connection's round-trip time is measured immediately.
         self.measured_from_bytes = 0
         # The minimum round-trip time is assumed to include no queueing delay.
-        self._base_s = inf
+        self._min_round_trip_s = inf
         # A measurement last showed little or no queueing delay at this time.
-        self._base_at = -inf
+        self._queue_empty_at = -inf
         self._draining_since = inf
         # The minimum one-way delay to the peer includes the offset between the two nodes' clocks.
-        self._one_way_base_s = inf
+        self._min_one_way_s = inf
         # No measurement had fewer bytes in flight. The minimum delays above already include the time to transmit these
         # bytes, so the bandwidth estimate subtracts them.
-        self._base_bytes = MAX_NUMBER
+        self._min_in_flight_bytes = MAX_NUMBER
 
-    def _restart(self) -> None:
+    def _reset_window(self) -> None:
+        """Return to the initial window, and discard the earlier estimates."""
         # Time is divided into periods of ``MEMORY_S`` seconds. These are the largest window estimates of the current
         # period and of the previous period.
         self._recent_bytes = 0
@@ -153,11 +155,13 @@ class CongestionWindow:
 
     def connected(self, now: float, *, is_local: bool) -> None:
         """Restart the delay measurements for a new connection, which may use a different network path."""
-        if self._base_s < inf:
+        has_measurements = self._min_round_trip_s < inf
+        if has_measurements:
             # The link now resends its unacknowledged frames. Do not time them, because an acknowledgement could be for
             # either the original or the copy.
             self._valid_from = now
         else:
+            # These frames were waiting for the connection, which must not count as a delay of the path.
             for frame in self.measured:
                 frame.sent_at = frame.oldest_at = now
         self._forget_path()
@@ -170,7 +174,7 @@ class CongestionWindow:
             self._resize(MAX_NUMBER)
         elif self._mode is _Mode.LOCAL:
             self._mode = _Mode.MEASURING
-            self._restart()
+            self._reset_window()
 
     def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
         """Start timing a frame that was just sent. ``_SentFrame`` documents the arguments."""
@@ -185,7 +189,7 @@ class CongestionWindow:
         if self._mode is _Mode.STALLED:
             self._mode = _Mode.MEASURING
             self._valid_from = now
-            self._restart()
+            self._reset_window()
         newest = None
         while measured and measured[0].end <= ack:
             newest = measured.popleft()
@@ -203,23 +207,24 @@ class CongestionWindow:
         if frame.sent_at > self._draining_since and in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES:
             # The window was shrunk to drain the queue, and this frame found the path nearly empty. Measure afresh.
             self._forget_path()
-        self._base_s = min(self._base_s, round_trip_s)
-        self._one_way_base_s = min(self._one_way_base_s, one_way_s)
-        self._base_bytes = min(self._base_bytes, in_flight)
+        self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
+        self._min_one_way_s = min(self._min_one_way_s, one_way_s)
+        self._min_in_flight_bytes = min(self._min_in_flight_bytes, in_flight)
         self.measured_from_bytes = MEASURED_BYTES
-        queued_s = one_way_s - self._one_way_base_s
+        queued_s = one_way_s - self._min_one_way_s
 
         # Estimate the bandwidth from the arrival times of frames that were sent together. The slower the network, the
         # further apart they arrive.
         spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
-        spread_bytes = in_flight - max(frame.oldest_bytes, self._base_bytes)
+        spread_bytes = in_flight - max(frame.oldest_bytes, self._min_in_flight_bytes)
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
         # The window must also cover the time that acknowledgements wait behind the peer's own data.
-        return_queue_s = min(max(round_trip_s - queued_s - self._base_s, 0.0), MAX_QUEUE_S)
-        target_s = min(max(2 * self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        return_queue_s = min(max(round_trip_s - queued_s - self._min_round_trip_s, 0.0), MAX_QUEUE_S)
+        target_s = min(max(2 * self._min_round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
         # The new estimate is the bandwidth times the time that the window must cover, limited by ``MAX_GROWTH``.
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
-        estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
+        covered_s = self._min_round_trip_s + return_queue_s + target_s
+        estimate = int(min(bytes_per_s * covered_s, most_bytes))
 
         # Cap the queueing delay at the round-trip time. A larger value means that the peer's clock has jumped.
         queued_s = min(queued_s, round_trip_s)
@@ -227,19 +232,20 @@ class CongestionWindow:
             self._queued_since = None
         elif self._queued_since is None and queued_s > target_s / 2:
             self._queued_since = now
-        if min(queued_s, round_trip_s - self._base_s) > OVERLOAD_FACTOR * target_s:
+        if min(queued_s, round_trip_s - self._min_round_trip_s) > OVERLOAD_FACTOR * target_s:
             # The queue is far too long, so the remembered window estimates are too high for this path. Discard them.
             self._recent_bytes = self._earlier_bytes = 0
         # A persistent delay means either a queue or a change to a longer network path. To find out which, shrink the
         # window until any queue has drained, and then measure the minimum delay again.
         drain_after_s = MEMORY_S if queued_s > 2 * target_s else BASE_S
         if queued_s <= target_s / 2:
-            self._base_at = now
-        elif now - self._base_at > drain_after_s:
+            self._queue_empty_at = now
+        elif now - self._queue_empty_at > drain_after_s:
             self._draining_since = min(self._draining_since, now)
-        self._remember(now, estimate)
+        self._apply_estimate(now, estimate)
 
-    def _remember(self, now: float, estimate: int) -> None:
+    def _apply_estimate(self, now: float, estimate: int) -> None:
+        """Record a new estimate, and set the window to the largest of the recent ones."""
         if self._period_ends_at is None or now >= self._period_ends_at:
             self._earlier_bytes = self._recent_bytes
             self._recent_bytes = 0
@@ -266,7 +272,7 @@ class CongestionWindow:
             self._mode = _Mode.STALLED
             self._resize(MAX_NUMBER)
         else:
-            self._restart()
+            self._reset_window()
         return True
 
     def next_deadline(self) -> float | None:
@@ -276,9 +282,10 @@ class CongestionWindow:
         if not self.measured:
             is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._queued_since is None
             return None if is_initial or self._period_ends_at is None else self._period_ends_at + MEMORY_S
+        # Late acknowledgements are normal on a slow path, and do not matter while little is in flight.
         is_slow = self._queued_since is not None and self._progress_at - self._queued_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
         stall_s = STALL_S if self._queued_since is None else QUEUED_STALL_S
-        round_trip_s = self._base_s if self._base_s < inf else 0.0
+        round_trip_s = self._min_round_trip_s if self._min_round_trip_s < inf else 0.0
         return self._progress_at + stall_s + round_trip_s

@@ -4,12 +4,11 @@ A *frame* is one ZeroMQ message, and carries numbered *records*. Records that di
 ``RecordGroup``, and share one header. As a result, a 64-byte message takes only 66 bytes, and about 35 ns to encode or
 decode.
 
-This module also defines the payloads of zmesh's internal records, such as control messages. Durable batches are in
-``durable/codec.py``.
+This module also defines the payloads of the records that belong to a request, such as failures and progress reports.
+Control messages between nodes are in ``control.py``, and durable batches in ``durable/codec.py``.
 
 All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
-new field can be added at the end. "Revision 7" means the protocol of zmesh 0.7 or later, and so on. A *ticket* is a
-request id, which the answer repeats.
+new field can be added at the end.
 """
 
 from __future__ import annotations
@@ -17,13 +16,12 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
 from zmesh.base.decoders import LateDecoder
-from zmesh.base.function_history import MinuteRecord
 from zmesh.base.limits import (
     MAX_FAILURE_DETAILS_BYTES,
     MAX_NUMBER,
@@ -59,6 +57,7 @@ SEALED: Final = 6
 WireMessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 WirePriority = Annotated[int, Meta(ge=0, le=3)]
 WireTtl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
+WireNodeName = Annotated[str, Meta(max_length=95)]
 _Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
 TRACEPARENT_CHARS: Final = 55
 _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
@@ -92,7 +91,7 @@ class Kind(enum.IntEnum):
     CREDIT = 10
     # Asks for periodic PROGRESS records as keepalives (see ``encode_watch``).
     WATCH = 11
-    # Carries a ``ControlMessage`` from node to node.
+    # Carries a ``ControlMessage`` from node to node (see ``control.py``).
     CONTROL = 12
     # Carries a message for one member of a queue group. The payload begins with the group's name and the message's key,
     # separated by a NUL byte.
@@ -233,8 +232,8 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     # This is 0 if the sender does not know the receiver's session yet.
     receiver_session: WireNumber
     first: WireNumber
-    ack: WireNumber
-    limit: WireNumber
+    ack: WireNumber  # The sender has received all records below this number.
+    limit: WireNumber  # The receiver has credit to send this many bytes in total during its session.
     timestamp: WireTimestamp
     flags: int
     record_groups: list[RecordGroup]
@@ -433,6 +432,7 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
     if frame.version != WIRE_VERSION:
         _check_version(frame.version)
     record_groups = frame.record_groups
+    # For speed, each check is called only if the frame has one of the rare features that the check is about.
     if frame.flags or not record_groups or not frame.first or frame.bundle is not None:
         _check_header(frame)
     for record_group in record_groups:
@@ -470,23 +470,23 @@ def _check_version(version: int) -> None:
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
         raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
-    if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
+    must_have_records = frame.first != 0 and not frame.flags & FLAG_PROBE
+    if bool(frame.record_groups) != must_have_records:
         raise ProtocolViolation(
             "malformed_frame",
             "invalid frame: it has records but no sequence number, or a sequence number but no records",
         )
     if frame.bundle or (frame.record_groups and frame.bundle is not None):
         # Each bundled payload needs an empty placeholder among the frame's first records.
-        placeholders = [payload for record_group in frame.record_groups for payload in record_group.payloads][
-            : len(frame.bundle)
-        ]
+        payloads = [payload for record_group in frame.record_groups for payload in record_group.payloads]
+        placeholders = payloads[: len(frame.bundle)]
         if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
             raise ProtocolViolation("malformed_frame", "invalid frame: its attached payloads do not match its messages")
 
 
-def _check_columns(record_group: MultiTraceRecordGroup, record_groups: int) -> None:
+def _check_columns(record_group: MultiTraceRecordGroup, group_count: int) -> None:
     if record_group.part is not None:
-        _check_part(record_group, record_groups)
+        _check_part(record_group, group_count)
     elif not record_group.payloads:
         raise ProtocolViolation("malformed_frame", "invalid frame: it contains an empty batch of messages")
     for column in (record_group.ids, record_group.timestamps, record_group.parents):
@@ -521,11 +521,11 @@ def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
         )
 
 
-def _check_part(record_group: RecordGroup, record_groups: int) -> None:
+def _check_part(record_group: RecordGroup, group_count: int) -> None:
     total, offset = record_group.part or (0, 0)
     if record_group.payloads or offset >= total:
         raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
-    if record_groups > 1:
+    if group_count > 1:
         # If several record groups could refer to one attached payload, each would get a copy. A malicious frame could
         # then exhaust this node's memory.
         raise ProtocolViolation(
@@ -586,638 +586,6 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_frame", f"invalid failure record: {error}") from None
     return failure.error_type, failure.error_text
-
-
-# The following control messages are the payloads of CONTROL records (docs/spec/03, section 11). Within a session, they
-# arrive reliably and in order, so requests need no retries.
-
-MAX_DETAIL_CHARS = 500
-
-_ShortText = Annotated[str, Meta(max_length=40)]
-WireNodeName = Annotated[str, Meta(max_length=95)]
-_Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
-# ``MESSAGE_ID_BYTES`` limits the ids that users choose. The ids that zmesh generates can be longer.
-_MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
-MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
-
-
-class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
-
-    number: WireNumber
-    # The request covers this many records, starting at ``number``. Older nodes ignore this field.
-    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
-
-
-class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """Answers ``AskOutcome``.
-
-    ``outcome`` is "handled", or the reason why the record was lost. It is "forgotten" if the node no longer knows.
-    """
-
-    number: WireNumber
-    outcome: _ShortText
-    detail: _Detail
-    # The outcome applies to this many records. This field is set only if ``AskOutcome.count`` was set.
-    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
-
-
-class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
-
-    number: WireNumber
-    count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-    outcome: _ShortText
-    detail: _Detail
-
-
-class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Tells a sender that the mailbox of ``agent`` is full.
-
-    The sender may send ``allowance`` more messages, and must then wait. Priorities above ``priority`` are exempt. An
-    ``allowance`` of None lifts the limit.
-    """
-
-    agent: WireAgentId
-    priority: WirePriority
-    allowance: WireNumber | None
-
-
-class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """Asks a node for the delivery status of a message. ``ticket`` is a request id, which the answer echoes."""
-
-    ticket: WireNumber
-    message_id: _MessageId
-
-
-class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """Answers ``AskMessageReport`` with the message's state, and the cause if it failed.
-
-    ``when_ms`` is 0 if unknown.
-    """
-
-    ticket: WireNumber
-    state: _ShortText
-    cause: _ShortText
-    when_ms: WireTimestamp
-    detail: _Detail
-    # This is the id of the message's OpenTelemetry trace, if it is known.
-    trace_id: _ShortText = ""
-
-
-# These are the maximum lengths of the lists in a ``PolicyReport``.
-MAX_REFUSALS: Final = 100
-MAX_POLICIES: Final = 64
-
-
-class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
-
-    ticket: WireNumber
-    # Older nodes ignore the following fields. They also ignore the fields after ``refusals`` in ``PolicyReport`` and
-    # ``RefusalsLeft``.
-    wants_history: bool = False
-    # If this is not 0, the answer should include the policy with this number.
-    wanted: WireNumber = 0
-
-
-_Refusals = Annotated[list[tuple[WireNodeName, _Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
-_OwnRefusals = Annotated[list[tuple[_Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
-
-
-class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """Answers ``AskPolicy``. ``number`` is the version of the enforced policy, or 0 if there is no policy.
-
-    ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
-    """
-
-    ticket: WireNumber
-    number: WireNumber
-    refusals: _Refusals = []
-    # A new policy can be tested in a dry run. These list the actions that it would newly refuse or newly allow.
-    would_refuse: _Refusals = []
-    would_allow: _Refusals = []
-    history: Annotated[list[WireNumber], Meta(max_length=MAX_POLICIES)] = []
-    # This is the requested policy, in its signed form.
-    wanted: bytes = b""
-    # The digest distinguishes two policies with the same number. It is 0 if the sender does not say.
-    digest: WireNumber = 0
-
-
-class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Hands a departing node's refusal counts to another node, so that they are not lost.
-
-    The counts say how often the policy with this ``number`` has denied each action.
-    """
-
-    number: WireNumber
-    refusals: _OwnRefusals
-    would_refuse: _OwnRefusals = []
-    would_allow: _OwnRefusals = []
-
-
-# The next three messages exchange audit log checkpoints. They are sent only to nodes that announce ``has_policies``. A
-# *checkpoint* is another node's signature on the latest entry of an audit log, and takes about 700 bytes.
-
-MAX_CHECKPOINTS: Final = 12
-_LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-_LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-
-
-class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
-
-    ticket: WireNumber
-    log: _LogId
-    number: WireNumber
-    hash: _LogHash
-
-
-class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
-
-    ticket: WireNumber
-    node_id: WireNodeName
-    # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
-    # reset before it answers. Older nodes ignore this field. See ``zmesh/security/auditing/reset.py``.
-    beginning: Annotated[bytes, Meta(max_length=8192)] = b""
-
-
-class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Answers ``AskCountersignature`` or ``AskCheckpoints`` with signed checkpoints of an audit log.
-
-    ``proofs`` holds the checkpoints, in the format of ``zmesh/security/auditing/verify.py``. The list is empty if the
-    answering node keeps no audit log, or if it is asked to sign too often.
-    """
-
-    ticket: WireNumber
-    proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
-    # It is None if no reset was requested.
-    refusal: _Detail | None = None
-
-
-# This is the maximum length of each list in a report, so that the report fits in one record.
-MAX_REPORTED: Final = 100
-
-
-class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks a node for its statistics and problems. It is sent only to nodes that announce ``supports_activity``."""
-
-    ticket: WireNumber
-
-
-class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """Answers ``AskActivity``.
-
-    ``numbers`` and ``durations`` are keyed by field names of ``Statistics``. The receiver ignores unknown keys.
-    """
-
-    ticket: WireNumber
-    numbers: Annotated[dict[_ShortText, WireNumber], Meta(max_length=256)]
-    # Each value is a histogram: (sum of all durations in microseconds, bucket counts).
-    durations: Annotated[dict[_ShortText, tuple[WireNumber, list[WireNumber]]], Meta(max_length=16)]
-    # This counts the records sent to each peer since its session began.
-    sent_to: Annotated[dict[WireNodeName, WireNumber], Meta(max_length=MAX_REPORTED)]
-    # Each value is a pair of message counts: (received in total, still queued or being handled).
-    agents: Annotated[dict[WireAgentId, tuple[WireNumber, WireNumber]], Meta(max_length=MAX_REPORTED)] = {}
-    # Each problem is (kind, start time, source, reason). This field is None in reports from older nodes.
-    problems: (
-        Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None
-    ) = None
-    failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
-    errors: Annotated[list[tuple[WireAgentId, WireTimestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
-
-
-# One ``MembersReport`` lists at most this many group memberships.
-MAX_REPORTED_MEMBERS: Final = 1024
-
-
-class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Reports that an agent has joined or left a group.
-
-    ``group`` is a name or a wildcard pattern. ``queue`` names the agent's queue group, if any.
-    """
-
-    group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
-    agent_id: WireAgentId
-    queue: Annotated[str, Meta(max_length=256)] = ""
-    has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
-    is_present: bool = True
-    # The agent is a typed subscriber, so any other membership of its id belongs to an earlier version of its program.
-    is_exclusive: bool = False
-    is_in_directory: bool = False  # Its group is a ``DurableGroup``, so publishers need not remember the agent.
-
-
-class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Asks a node which groups its agents have joined, and subscribes to changes. Older nodes do not support it."""
-
-
-class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
-    """Answers ``AskMembers``, in several parts if the list is long. Each later change is reported the same way."""
-
-    members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
-    is_last: bool = True
-
-
-class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false.
-
-    It is sent only to nodes that announce ``supports_activity``.
-    """
-
-    ticket: WireNumber
-    is_on: bool
-    timeout_ms: WireNumber
-
-
-class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
-    """Answers ``AskDrain`` when the node has drained, or the timeout has passed.
-
-    ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
-    """
-
-    ticket: WireNumber
-    left: Annotated[dict[_ShortText, WireNumber], Meta(max_length=16)]
-    # If the node has refused the request, this is the reason.
-    refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
-
-
-class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The wire format of a ``Loss``, which describes messages that were not delivered or not handled."""
-
-    cause: _ShortText
-    when_ms: WireTimestamp
-    message_id: Annotated[str, Meta(max_length=2 * MESSAGE_ID_BYTES)]
-    count: WireNumber
-    from_node: WireNodeName | None
-    to_node: WireNodeName | None
-    from_agent: WireAgentId | None
-    to_agent: WireAgentId | None
-    detail: _Detail
-
-
-class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Asks a node for its recent message losses. It is sent only to nodes that announce ``supports_activity``."""
-
-    ticket: WireNumber
-
-
-class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
-    """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
-
-    ticket: WireNumber
-    losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
-
-
-class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
-
-    ticket: WireNumber
-    words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
-    since_ms: WireTimestamp
-    until_ms: WireTimestamp
-    refused: bool
-
-
-class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
-    """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
-
-    ticket: WireNumber
-    entries: Annotated[list[bytes], Meta(max_length=1000)]
-    is_last: bool = True
-    # If entries are missing, the report with ``is_last`` gives the reason here.
-    error: _Detail = ""
-
-
-# The following control messages are sent only to nodes that announce ``supports_rulings``.
-
-_Digest = Annotated[int, Meta(ge=0)]
-
-
-class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
-    """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
-
-    ticket: WireNumber
-
-
-class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
-    """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
-
-    ticket: WireNumber
-    digest: _Digest
-    # This digest is 0 if the node cannot read its file of rulings.
-    stored: _Digest
-    cannot_store: bool = False  # The node's last attempt to store its rulings has failed.
-
-
-class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
-    """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
-
-    ticket: WireNumber
-    first: WireNumber
-
-
-class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
-    """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
-
-    ticket: WireNumber
-    entries: bytes = b""
-    next: WireNumber = 0
-    refusal: _Detail = ""
-
-
-class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Tells other certificate issuers that the sender's inventory has changed. They then send ``AskInventory``."""
-
-
-class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
-    """Asks ``agent`` to reserve concurrency slots for the requests of ``from_agent`` (docs/spec/14).
-
-    ``from_agent`` wants ``slots`` more slots, and gives back ``unused`` slots.
-    """
-
-    agent: WireAgentId
-    from_agent: WireAgentId
-    slots: WireNumber
-    priority: WirePriority
-    unused: WireNumber
-
-
-class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
-    """``agent`` has reserved a concurrency slot for the next request of ``to_agent``."""
-
-    agent: WireAgentId
-    to_agent: WireAgentId
-
-
-class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
-    """The log position of a Raft replica, and the voters that it knows (docs/spec/12-shared-state.md)."""
-
-    name: str
-    group_id: bytes
-    last_term: WireNumber
-    last_index: WireNumber
-    commit: WireNumber
-    revision: WireNumber
-    keys: WireNumber
-    voters: tuple[str, ...]
-    # During a membership change (joint consensus), these are the voters of the old configuration.
-    outgoing: tuple[str, ...]
-    has_leader: bool
-
-
-class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
-    """Asks a node for the state of its Raft replicas.
-
-    If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
-    """
-
-    ticket: WireNumber
-    recover: ReplicaState | None = None
-
-
-class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
-    """The answer to ``AskReplicas``."""
-
-    ticket: WireNumber
-    replicas: list[ReplicaState] = []
-    refusal: _Detail = ""
-
-
-# A node announces that it answers ``AskHistory`` by including this key in ``ActivityReport.numbers``.
-SUPPORTS_HISTORY: Final = "supports_history"
-
-
-class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
-    """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
-
-    ticket: WireNumber
-    # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
-    # ``after`` is the highest revision of the statistics received so far.
-    epoch: WireNumber
-    after: WireNumber
-    waits: bool = True  # False asks for an answer at once, even if nothing has changed. Ignored before revision 7.
-
-
-class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
-    """The answer to ``AskHistory``."""
-
-    ticket: WireNumber
-    # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
-    epoch: WireNumber
-    now_ms: WireTimestamp
-    records: list[MinuteRecord]
-    has_more: bool
-
-
-_TopicName = Annotated[str, Meta(min_length=1, max_length=255)]
-_Measurement = Annotated[float, Meta(ge=0, le=1e18)]
-
-
-class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
-    """Asks for a node's publishers and subscribers. It is sent only to nodes that announce ``supports_observers``."""
-
-    ticket: WireNumber
-    pattern: _TopicName
-
-
-class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """A group to which the node has published."""
-
-    group: _TopicName
-    agents: list[WireAgentId]
-    messages: WireNumber
-    messages_per_s: _Measurement
-    bytes_per_s: _Measurement
-    idle_s: _Measurement
-    slow_nodes: list[WireNodeName]
-    # If true, client processes have published to the group through this node. They are not listed in ``agents``.
-    has_clients: bool
-
-
-class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """A group or pattern that an agent of the node has joined."""
-
-    group: _TopicName
-    agent_id: WireAgentId
-    mode: _ShortText
-    queue: Annotated[str, Meta(max_length=255)]
-    waiting: WireNumber
-    is_slow: bool
-
-
-class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
-    """One part of the answer to ``AskTopics``."""
-
-    ticket: WireNumber
-    entries: list[ReportedPublisher | ReportedSubscriber]
-    is_last: bool
-
-
-class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
-    """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
-
-
-# A control message has at most this many durable groups or backlogs, so that it always fits into one record.
-GROUPS_PER_PART: Final = 2
-
-
-class GroupState(enum.IntEnum):
-    """Whether a durable queue group gets events. ``zmesh.messaging.durable.groups.table`` has the transitions."""
-
-    ACTIVE = 0
-    ROLLING = 1  # Its function has a new pattern, but some workers still run the old version.
-    PRESUMED_REPLACED = 2  # Another subscriber seems to have taken its place, unless a member returns soon.
-    REPLACED = 3
-    DELETED = 4
-
-
-class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """The record of a durable queue group. If two records describe the same group, the one that sorts last wins."""
-
-    pattern: _TopicName
-    queue: Annotated[str, Meta(min_length=1, max_length=256)]
-    changed_ms: WireNumber
-    state: GroupState
-    # This pattern replaces the group's own, unless it is empty.
-    successor: Annotated[str, Meta(max_length=255)]
-    since_ms: WireNumber
-    # The subscriber has this qualified name, which is "" if it is unknown.
-    function: Annotated[str, Meta(max_length=255)]
-    # The group was created on this machine.
-    machine: Annotated[str, Meta(max_length=255)]
-    # The group last had a member at this time. When two records are merged, the later of their times is kept.
-    seen_ms: WireNumber
-    # This node has written and signed this version.
-    author: Annotated[str, Meta(max_length=255)] = ""
-    certificate: Annotated[bytes, Meta(max_length=4096)] = b""
-    signature: Annotated[bytes, Meta(max_length=64)] = b""
-    # A member of version 0.8 or later sets this flag. An older node drops the flag when it rewrites the record.
-    is_revision_8: bool = False
-
-    @property
-    def key(self) -> tuple[str, str]:
-        return self.pattern, self.queue
-
-    @property
-    def has_ended(self) -> bool:
-        return self.state >= GroupState.REPLACED
-
-
-class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
-    """Records for the receiver's directory of durable groups. This and the next two messages need revision 7."""
-
-    groups: Annotated[list[DurableGroup], Meta(max_length=GROUPS_PER_PART)]
-
-
-class AskGroups(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
-    """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
-
-    ticket: WireNumber
-    follows: bool  # The receiver first shares its whole directory, and from then on each change.
-
-
-class AskBacklogs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
-    """Asks how many events in the receiver's journal wait for each durable group."""
-
-    ticket: WireNumber
-
-
-class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The unhandled events of a durable group in one journal."""
-
-    pattern: _TopicName
-    queue: Annotated[str, Meta(max_length=256)]
-    events: WireNumber
-    oldest_ms: WireNumber
-
-
-class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
-    """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
-
-    ticket: WireNumber
-    backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
-    is_last: bool = True
-    has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
-
-
-# The numbers of this many dead letters fit into one record, and a listing of this many takes about 1 MB.
-MAX_LETTERS: Final = 1000
-
-
-class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
-    """Asks a node of revision 8 to act on dead letters.
-
-    The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
-    """
-
-    ticket: WireNumber
-    action: Literal["list", "replay", "purge"]
-    node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
-    letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
-    limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
-
-
-ControlMessage = (
-    AskOutcome
-    | OutcomeReport
-    | RefusalReport
-    | AllowanceUpdate
-    | SlotRequest
-    | SlotGrant
-    | AskMessageReport
-    | MessageReport
-    | AskPolicy
-    | PolicyReport
-    | RefusalsLeft
-    | AskCountersignature
-    | AskCheckpoints
-    | CheckpointReport
-    | AskActivity
-    | ActivityReport
-    | AskMembers
-    | MembersReport
-    | AskDrain
-    | DrainReport
-    | AskLosses
-    | LossReport
-    | AskAudit
-    | AuditReport
-    | AskRulings
-    | RulingsReport
-    | AskInventory
-    | InventoryPage
-    | InventoryChanged
-    | AskReplicas
-    | ReplicaReport
-    | AskHistory
-    | HistoryReport
-    | AskTopics
-    | TopicsReport
-    | ReleaseConnection
-    | ShareGroups
-    | AskGroups
-    | AskBacklogs
-    | GroupsReport
-    | AskDeadLetters
-)
-
-
-_decoder = LateDecoder(ControlMessage)
-
-
-def encode_control(control: ControlMessage) -> bytes:
-    return encode(control)
-
-
-def decode_control(data: bytes) -> ControlMessage:
-    """Decode the payload of a CONTROL record. Raises only ``ProtocolViolation``."""
-    try:
-        control: ControlMessage = _decoder.decode(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_note", str(error)) from None
-    return control
 
 
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like

@@ -115,7 +115,7 @@ class LossLog:
         # Maps a session to its entries of more than one message.
         self._ranges: dict[str, deque[_Entry]] = {}
         # Maps a session to the number below which its entries may have been evicted.
-        self._missing: dict[str, int] = {}
+        self._evicted_below: dict[str, int] = {}
         self._superseded: deque[_Entry] = deque(maxlen=limit)
         # Maps a session to its count of entries, and to a message number above all of them.
         self._sessions: dict[str, tuple[int, int]] = {}
@@ -127,6 +127,7 @@ class LossLog:
         if loss.cause is LossCause.SUPERSEDED:
             self._add_superseded(_Entry(loss, prefix, first, ()))
             return
+        # A single message is indexed by its id. A range of messages is found by a search of its session's ranges.
         keys = tuple(name for name in ids if name)
         if loss.count == 1:
             keys = (f"{prefix}{first:x}", *keys)
@@ -180,7 +181,7 @@ class LossLog:
 
     def may_have_forgotten(self, prefix: str, number: int) -> bool:
         """Whether the log may have evicted an entry for this message."""
-        return number < self._missing.get(prefix, 0)
+        return number < self._evicted_below.get(prefix, 0)
 
     def _evict_oldest(self) -> None:
         entry = self._entries.popleft()
@@ -196,10 +197,10 @@ class LossLog:
             ranges.popleft()
             if not ranges:
                 del self._ranges[entry.prefix]
-        missing = max(self._missing.pop(entry.prefix, 0), entry.first + entry.loss.count)
-        self._missing[entry.prefix] = missing
-        if len(self._missing) > MAX_SESSIONS:
-            del self._missing[next(iter(self._missing))]
+        missing = max(self._evicted_below.pop(entry.prefix, 0), entry.first + entry.loss.count)
+        self._evicted_below[entry.prefix] = missing
+        if len(self._evicted_below) > MAX_SESSIONS:
+            del self._evicted_below[next(iter(self._evicted_below))]
 
 
 def shortened(detail: str) -> str:

@@ -73,7 +73,8 @@ class Reassembly:
             self._buffer = BytesIO()
             self._total = total
         buffer = self._buffer
-        if total != self._total or offset != buffer.tell() or offset + len(chunk) > total or not len(chunk):
+        continues_message = total == self._total and offset == buffer.tell()
+        if not continues_message or not 0 < len(chunk) <= total - offset:
             self._buffer = BytesIO()
             raise ProtocolViolation(
                 "chunk_out_of_order",
@@ -331,7 +332,7 @@ class SendSession:
     def receive(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int = 0) -> tuple[DeliveryEffect, ...]:
         """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack.
 
-        ``peer_ms`` is the frame's timestamp.
+        With ``rewind``, the peer asks for all records from ``ack`` on again. ``peer_ms`` is the frame's timestamp.
         """
         if ack > self.next_record:
             raise ProtocolViolation(
@@ -340,7 +341,9 @@ class SendSession:
             )
         if limit > self.limit:
             self.limit = limit
+
         if ack > self.acked:
+            # Free the acknowledged frames. A valid acknowledgement ends exactly where a frame ends.
             held = self.held
             committed_at = now
             while held:
@@ -366,6 +369,7 @@ class SendSession:
             self._probe_at = now + wait_s if held else None
             if self.congestion.measured:
                 self.congestion.acknowledged(now, ack, peer_ms / 1000)
+
         if not rewind:
             return _NOTHING
         if ack == 1 and self.acked > 1:
@@ -442,4 +446,7 @@ def match_session(own: int, remote: int, sender: int, receiver: int, *, is_over:
     if sender == remote:
         return SessionMatch.CURRENT
     # An earlier process of the peer received records of ``own``. Its successor would refuse the following ones.
-    return SessionMatch.NEW_PROCESS if remote and not is_over and not receiver else SessionMatch.FIRST
+    had_live_session = remote and not is_over
+    if had_live_session and not receiver:
+        return SessionMatch.NEW_PROCESS
+    return SessionMatch.FIRST

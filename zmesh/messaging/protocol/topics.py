@@ -328,7 +328,7 @@ class TopicPublisher:
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
         """Record that a subscriber has every message below ``position``. Returns whether all have all messages now."""
-        subscriber = self.subscribers.get(node_id) or self._subscriber(now, node_id, position)
+        subscriber = self.subscribers.get(node_id) or self._get_or_add_subscriber(now, node_id, position)
         end = self.next_record
         if subscriber.position < position <= end:
             # A subscriber that reports late is reminded later, or it would ask for frames that it has yet to read.
@@ -360,7 +360,7 @@ class TopicPublisher:
         asks for too early a position. It gets only the last ``LAG_LIMIT_S`` seconds of the history.
         """
         is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
-        subscriber = self._subscriber(now, node_id, position)
+        subscriber = self._get_or_add_subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
         if subscriber.lagging and subscriber.has_skipped:
@@ -424,7 +424,7 @@ class TopicPublisher:
         self._are_all_listening = not unreached
         return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
 
-    def _subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
+    def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
         """Return the subscriber that has reported ``position``.
 
         An unknown node is added, because it must have been removed by an old unsubscribe that arrived late.
@@ -566,12 +566,12 @@ class TopicSubscriber(Generic[T]):
         self.known_end = max(self.known_end, first + count)
         if self._has_no_room:
             self._overflowed_below = self.known_end
-            self._watch_gap(now)
+            self._update_repair_timer(now)
             return []
         self._urgent_bytes = 0
         if self.expected is None or first > self.expected:
             self._buffer(first, count, size, frame)
-            self._watch_gap(now)
+            self._update_repair_timer(now)
             return []
         if first < self.expected:
             # A repair has delivered the frame already.
@@ -586,7 +586,8 @@ class TopicSubscriber(Generic[T]):
 
         Returns True if it must be delivered. Otherwise nothing has changed.
         """
-        if first != self.expected or first < self.known_end or self._urgent_bytes or (self.held_bytes and self.is_full):
+        is_next_and_newest = first == self.expected and first >= self.known_end
+        if not is_next_and_newest or self._urgent_bytes or (self.held_bytes and self.is_full):
             return False
         self.known_end = first + count
         self._advance(now, first + count, size)
@@ -602,7 +603,8 @@ class TopicSubscriber(Generic[T]):
         """
         expected = self.expected
         buffered = self._buffered
-        if expected is None or first < expected or (first in buffered and buffered[first].frame is None):
+        was_delivered_early = first in buffered and buffered[first].frame is None
+        if expected is None or first < expected or was_delivered_early:
             return self.receive(now, first, count, size, frame)
         # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
         is_next = after < expected or (after in buffered and buffered[after].frame is None)
@@ -638,7 +640,7 @@ class TopicSubscriber(Generic[T]):
         """Record that everything below ``position`` has been published (TAIL)."""
         self.known_end = max(self.known_end, position)
         if self.expected is not None:
-            self._watch_gap(now)
+            self._update_repair_timer(now)
             self._position_at = now
 
     def receive_gone(self, now: float, position: int) -> list[SubscriberEffect[T]]:
@@ -725,6 +727,7 @@ class TopicSubscriber(Generic[T]):
         return self.held_bytes >= ROOM_WINDOWS * self._window * self.handlers
 
     def _advance(self, now: float, expected: int, size: int) -> None:
+        """Move the position to ``expected``, past ``size`` bytes, and schedule its report to the publisher."""
         self.expected = expected
         if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
             wait_s = self._repair_wait_s if expected < self._repair_end else GAP_WAIT_S
@@ -763,9 +766,9 @@ class TopicSubscriber(Generic[T]):
                 else:
                     effects.append(Deliver(buffered.frame))
                 self._advance(now, first + buffered.count, buffered.size)
-        self._watch_gap(now)
+        self._update_repair_timer(now)
 
-    def _watch_gap(self, now: float) -> None:
+    def _update_repair_timer(self, now: float) -> None:
         if self.expected is None or self.expected >= self.known_end:
             self._repair_at = None
         elif self._repair_at is None:
@@ -954,7 +957,8 @@ class ReplayMachine:
         """Process a page, and return the records for the agent. ``last`` is that of the request that it answers."""
         is_first_page = self.next_first is None and last != 0 and last == self._last
         is_next_page = last == 0 and page.first == self.next_first
-        if self.is_done or self.live_from is None or not (is_first_page or is_next_page) or page.until < page.first:
+        is_expected = (is_first_page or is_next_page) and page.first <= page.until
+        if self.is_done or self.live_from is None or not is_expected:
             return ()
         if self.next_first is None and page.records:
             self.retained_until = page.until

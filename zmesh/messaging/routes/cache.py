@@ -62,8 +62,8 @@ class MessageRoutes:
         """
         if type(to) is not int:
             check_destination(to)
-            found = self.by_capability.get(to)
-            return None if found is None else found.send(payload, options, trace)
+            capability_route = self.by_capability.get(to)
+            return None if capability_route is None else capability_route.send(payload, options, trace)
         route = self.by_agent.get(to) if trace is None else None
         if route is None:
             route = self._traced.get(to)
@@ -176,7 +176,7 @@ class CapabilityRoute:
         if (
             route is None
             or not self._left_in_streak
-            or route.payloads is None
+            or route.payloads is None  # The streak's record group has ended, so staying with its agent saves nothing.
             or route.options != options
             or route.trace is not trace
         ):
@@ -214,7 +214,8 @@ class CapabilityRoute:
             if now - self._chosen_at > PAUSE_S:
                 self._sent_since_pause = 0
             self._chosen_at = now
-            self._streak_length = min(1 + self._sent_since_pause // (EVENNESS * len(self._routes)), MAX_STREAK)
+            sent_per_agent = self._sent_since_pause // len(self._routes)
+            self._streak_length = min(1 + sent_per_agent // EVENNESS, MAX_STREAK)
         self._left_in_streak = self._streak_length
         return route
 

@@ -42,7 +42,10 @@ CONCURRENCY_KEY: Final = "function.concurrency"  # An agent that grants concurre
 # A reported load expires after this many idle intervals. Otherwise an avoided agent would never reply with a lower
 # load, and would be avoided forever.
 LOAD_EXPIRY_INTERVALS: Final = 3
-KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
+CHOICES: Final = dict.fromkeys(Choice)
+KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)  # These strategies send the same key to the same agent.
+UNKEYED: Final = frozenset(Choice).difference(KEYED)
+COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # These strategies count unacknowledged messages.
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
 
 
@@ -132,7 +135,7 @@ class Router:
         self._named_pools: dict[tuple[str, str], _Pool] = {}
         self._destinations: dict[tuple[int, str], Destination] = {}
         self._sending: dict[Destination, None] = {}  # These destinations have unacknowledged messages.
-        self._broken: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
+        self._open_breakers: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
         self.slow_peers = SlowPeerDetector(runtime, links)
         self._timers = runtime.timers
         runtime.timers.add(self._check_slow_peers)
@@ -152,7 +155,7 @@ class Router:
             pool, candidates = self._look_up(capability.name, capability.node)
         else:
             candidates = pool.candidates
-        if self._broken:
+        if self._open_breakers:
             candidates = self._admitted(pool, candidates)
         if excluding:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
@@ -164,14 +167,15 @@ class Router:
         # the key to another agent.
         if self.slow_peers.nodes and (excluding or choice not in KEYED):
             candidates = self._punctual(pool, candidates)
+            # A retry after a late node must not change which agent the key sticks to.
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
         if not self._timers.woken & TimerGroup.MESSAGES:
             self._timers.wake(TimerGroup.MESSAGES)
         if choice in LOAD_AWARE:
-            self._catch_up(choice)
-        is_usual = capability.key == "" and capability.choice in UNKEYED
-        key = "" if is_usual else _key(capability, from_agent)
+            self._refresh_loads(choice)
+        needs_no_key = capability.key == "" and capability.choice in UNKEYED
+        key = "" if needs_no_key else _routing_key(capability, from_agent)
         return pool.chooser.choose(candidates, choice, key)
 
     def candidates(self, capability: str, node: str | None = None) -> Sequence[Destination]:
@@ -181,7 +185,7 @@ class Router:
             pool, found = self._look_up(capability, node)
         else:
             found = pool.candidates
-        return self._admitted(pool, found) if self._broken else found
+        return self._admitted(pool, found) if self._open_breakers else found
 
     def _look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
         """Return the pool and the candidates of a capability, on the node or machine ``node`` if that is given.
@@ -190,7 +194,8 @@ class Router:
         """
         if node is not None:
             return self._named_pool(capability, node)
-        found = self._destinations_of(self._allowed(capability, self._registry.capable(checked_capability(capability))))
+        capable = self._registry.capable(checked_capability(capability))
+        found = self._destinations_of(self._allowed(capability, capable))
         # Create the pool only now, so that an unknown capability, which has raised above, leaves none behind.
         pool = self._pool(capability)
         pool.candidates = found
@@ -237,15 +242,15 @@ class Router:
                 for agent_id, node_id, weight in self._registry.members(queue)
                 if self._access.may(node_id, Act.SUBSCRIBE, group, agent_id)
             )
-        left = pool.candidates
+        members = pool.candidates
         publisher = self._destinations.get((from_agent, self._runtime.node_id))
-        if excluding or (publisher is not None and publisher in left):
-            left = [one for one in left if one not in excluding and one is not publisher]
-        if not left:
+        if excluding or (publisher is not None and publisher in members):
+            members = [member for member in members if member not in excluding and member is not publisher]
+        if not members:
             raise UnknownAgent(f"the queue group {queue_name!r} of group {group!r} has no subscribers left")
         if self.slow_peers.nodes:
-            left = self._punctual(pool, left)
-        return pool.chooser.choose(left, Choice.LEAST_OUTSTANDING)
+            members = self._punctual(pool, members)
+        return pool.chooser.choose(members, Choice.LEAST_OUTSTANDING)
 
     def outstanding_in(self, queue: tuple[str, str]) -> int:
         """Count this node's unfinished messages at the members that the last ``choose_member`` has considered."""
@@ -331,16 +336,16 @@ class Router:
         found = []
         for agent_id, node_id, weight in listed:
             incarnation = self._registry.incarnation_of(node_id)
-            known = self._destinations.get((agent_id, node_id))
-            if known is None or known.incarnation != incarnation:
-                known = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
+            destination = self._destinations.get((agent_id, node_id))
+            if destination is None or destination.incarnation != incarnation:
+                destination = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
                 self._loads_due = -inf
-            known.weight = weight
-            known.distance = self._registry.distance_to(node_id)
+            destination.weight = weight
+            destination.distance = self._registry.distance_to(node_id)
             limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
             # The string comes from another node, so its length is limited before it is parsed.
-            known.limit = int(limit[:9]) if limit.isdecimal() else 0
-            found.append(known)
+            destination.limit = int(limit[:9]) if limit.isdecimal() else 0
+            found.append(destination)
         return found
 
     def _admitted(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
@@ -369,7 +374,7 @@ class Router:
     def begin(self, destination: Destination) -> bool:
         """Count a request to this agent. Returns whether the request is the probe of an open circuit breaker."""
         destination.outstanding += 1
-        return bool(self._broken) and destination.breaker.begin()
+        return bool(self._open_breakers) and destination.breaker.begin()
 
     def ended(self, destination: Destination, has_failed: bool | None, *, was_probe: bool) -> None:
         """Record the end of a request. ``has_failed`` is None if the outcome says nothing about the agent's health."""
@@ -380,14 +385,15 @@ class Router:
             destination.loaded_at = now
             destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
         jitter = self._rng.random() if has_failed else 0.0
-        if not breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter):
+        has_changed_state = breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter)
+        if not has_changed_state:
             return
         where = f"agent {destination.agent_id} on node {destination.node_id}"
         if breaker.is_closed:
-            self._broken.pop(destination, None)
+            self._open_breakers.pop(destination, None)
             logger.info("%s has recovered: it receives load-balanced requests again", where)
         else:
-            self._broken[destination] = None
+            self._open_breakers[destination] = None
             self._statistics.breakers_opened += 1
             logger.warning(
                 "%s is failing too often: the circuit breaker is open, so load-balanced requests will avoid it for a "
@@ -395,7 +401,7 @@ class Router:
                 where,
             )
 
-    def _catch_up(self, choice: Choice) -> None:
+    def _refresh_loads(self, choice: Choice) -> None:
         """Bring the numbers up to date by which a load-aware strategy chooses."""
         if self._sending:
             self.settle()
@@ -446,7 +452,7 @@ class Router:
             destination.outbox = None
             if not self._registry.is_there(agent_id, node_id, destination.incarnation):
                 del self._destinations[agent_id, node_id]
-                self._broken.pop(destination, None)
+                self._open_breakers.pop(destination, None)
                 self._sending.pop(destination, None)
 
     # -- views ---------------------------------------------------------------------------------------------------------
@@ -477,7 +483,7 @@ def has_room(outbox: Outbox, agent_id: int) -> bool:
     return outbox.budget > 0 and agent_id not in outbox.full_mailboxes
 
 
-def _key(capability: Capability, from_agent: int) -> str:
+def _routing_key(capability: Capability, from_agent: int) -> str:
     """The key by which RENDEZVOUS and STICKY choose. Raises ``UsageError``."""
     key = capability.key
     if type(key) is not str or capability.choice not in CHOICES:
@@ -487,8 +493,3 @@ def _key(capability: Capability, from_agent: int) -> str:
     if not key and capability.choice == Choice.RENDEZVOUS:
         raise UsageError(f"{capability!r:.200}: Choice.RENDEZVOUS needs a key: pass one, or use another choice")
     return key
-
-
-CHOICES: Final = dict.fromkeys(Choice)
-UNKEYED: Final = frozenset(Choice).difference(KEYED)
-COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # These strategies count unacknowledged messages.

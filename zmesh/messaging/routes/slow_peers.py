@@ -41,7 +41,7 @@ class SlowPeerDetector:
         self._timers: dict[Outbox, AckTimer] = {}
         # This is the time of the last check, or infinity while nothing is outstanding.
         self._checked_at = inf
-        self._watched_at = runtime.clock()
+        self._notified_at = runtime.clock()
 
     def is_late(self, outbox: Outbox, number: int) -> bool:
         """Whether the node that was sent the request with this number is late enough to ask another one."""
@@ -53,24 +53,27 @@ class SlowPeerDetector:
         """Update the set of late nodes, and notify the watchers. Returns when to call this again."""
         step_s = TICK_S if self._checked_at == inf else min(now - self._checked_at, LONGEST_STEP_S)
         self._checked_at = now
-        before = self._timers
+        previous_timers = self._timers
         self._timers = {}
-        nodes: dict[str, None] = {}
+        late_nodes: dict[str, None] = {}
         for link in self._links.awake():
-            timer = self._timers[link] = before.get(link) or AckTimer(self._min_s)
+            timer = self._timers[link] = previous_timers.get(link) or AckTimer(self._min_s)
             sending = link.sending
             oldest_sent_at = sending.held[0].committed_at if sending.held else None
             timer.advance(now, step_s, sending.acked, oldest_sent_at)
             if timer.waited_s >= timer.late_after_s:
-                nodes[link.node_id] = None
+                late_nodes[link.node_id] = None
             elif self.watchers and timer.idle_s >= self._min_s:
                 _probe(link)
-        has_changed = nodes != self.nodes
-        self.nodes = nodes
-        if nodes and (has_changed or now - self._watched_at >= WATCHER_S * len(self.watchers)):
-            self._watched_at = now
+
+        has_changed = late_nodes != self.nodes
+        self.nodes = late_nodes
+        if late_nodes and (has_changed or now - self._notified_at >= WATCHER_S * len(self.watchers)):
+            self._notified_at = now
             for watcher in list(self.watchers):
                 watcher()
+
+        # Keep checking only while some peer owes an acknowledgement or an answer.
         if any(link.sending.held or _owes_answers(link) for link in self._links.awake()):
             return now
         self._checked_at = inf

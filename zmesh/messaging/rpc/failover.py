@@ -48,14 +48,14 @@ class HedgedRequest:
         self._context = copy_context()
         self._tried: list[Destination] = []
         # Maps each open attempt to its link, and to the lowest number that its record can have.
-        self._open: dict[int, tuple[Outbox, int]] = {}
+        self._open_attempts: dict[int, tuple[Outbox, int]] = {}
         self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
         self._hedges: dict[int, None] = {}
         # This maps each finished attempt to its answer or its error.
-        self._ends: dict[int, AgentMessage | BaseException] = {}
+        self._results: dict[int, AgentMessage | BaseException] = {}
         self._timer: asyncio.TimerHandle | None = None
         # The outcome of this attempt is that of the whole request.
-        self._decisive: int | None = None
+        self._deciding_attempt: int | None = None
         # ``_decide`` wakes the caller through this: its task during the first attempt, and a future afterwards.
         self._waiting: asyncio.Future[Any] | None = None
 
@@ -67,29 +67,33 @@ class HedgedRequest:
         if caller is None:
             raise UsageError("a request must be awaited inside an asyncio task")
         self._plan.begin(now)
+        # Attempt 0 runs in the caller's own task.
         self._record_attempt(0, first)
         self._waiting = caller
         cancellations = caller.cancelling()
         watchers[self._check_late] = None
         try:
             self._set_timer(now)
-            end: AgentMessage | BaseException
+            result: AgentMessage | BaseException
             try:
-                end = await self._ask(first, self._deadline - now)
+                result = await self._ask(first, self._deadline - now)
             except (NetworkError, asyncio.CancelledError) as error:
-                end = error
+                result = error
             self._waiting = None
-            if self._decisive is not None:
+
+            if self._deciding_attempt is not None:
                 # ``_decide`` has cancelled the caller. Undo that, but pass on any other cancellation.
                 if caller.uncancel() > cancellations:
                     raise asyncio.CancelledError
-            elif isinstance(end, AgentMessage):
-                return end
-            elif isinstance(end, asyncio.CancelledError):
-                raise end
+            elif isinstance(result, AgentMessage):
+                return result
+            elif isinstance(result, asyncio.CancelledError):
+                raise result
             else:
-                self._ended(0, end)
-            if self._decisive is None:
+                self._attempt_ended(0, result)
+
+            # If the first attempt's failure has not ended the request, wait for the other attempts.
+            if self._deciding_attempt is None:
                 self._waiting = asyncio.get_running_loop().create_future()
                 await self._waiting
             return self._result()
@@ -105,9 +109,9 @@ class HedgedRequest:
     def _check_late(self) -> None:
         """Ask one more agent if the nodes of all that have the request are late."""
         is_late = self._router.slow_peers.is_late
-        if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
+        if self._deciding_attempt is not None or not all(is_late(*sent) for sent in self._open_attempts.values()):
             return
-        failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
+        failed = [attempt for attempt, result in self._results.items() if isinstance(result, HandlerFailed)]
         if failed:
             # A handler's error is an answer too, and no better one is expected soon.
             self._decide(failed[0])
@@ -117,21 +121,21 @@ class HedgedRequest:
     def _hedge(self, due: float) -> None:
         self._perform(self._plan.handle_timeout(due))
 
-    def _ended(self, attempt: int, end: AgentMessage | BaseException) -> None:
-        del self._open[attempt]
-        self._ends[attempt] = end
-        self._perform(self._plan.ended(self._clock(), attempt, _outcome(end)))
+    def _attempt_ended(self, attempt: int, result: AgentMessage | BaseException) -> None:
+        del self._open_attempts[attempt]
+        self._results[attempt] = result
+        self._perform(self._plan.ended(self._clock(), attempt, _outcome(result)))
 
     def _task_ended(self, attempt: int, task: asyncio.Task[AgentMessage]) -> None:
-        end: AgentMessage | BaseException = asyncio.CancelledError()
+        result: AgentMessage | BaseException = asyncio.CancelledError()
         if not task.cancelled():
-            end = task.exception() or task.result()
-        if self._tasks.pop(attempt, None) is not None and self._decisive is None:
-            self._ended(attempt, end)
+            result = task.exception() or task.result()
+        if self._tasks.pop(attempt, None) is not None and self._deciding_attempt is None:
+            self._attempt_ended(attempt, result)
 
     def _perform(self, effects: Sequence[PlanEffect]) -> None:
         """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
-        if self._decisive is not None:
+        if self._deciding_attempt is not None:
             return
         for effect in effects:
             if isinstance(effect, AskAgent):
@@ -144,7 +148,7 @@ class HedgedRequest:
         router = self._router
         late = [tried.node_id for tried in self._tried if tried.node_id in router.slow_peers.nodes]
         excluded = self._tried
-        if late and self._open:
+        if late and self._open_attempts:
             excluded = self._tried + router.on_nodes(late)
         try:
             destination = self._choose(excluded)
@@ -152,7 +156,7 @@ class HedgedRequest:
             self._perform(self._plan.nobody_left(attempt))
             return
         now = self._clock()
-        if self._open:
+        if self._open_attempts:
             self._hedges[attempt] = None
             self._statistics.requests_hedged += 1
         else:
@@ -166,7 +170,7 @@ class HedgedRequest:
     def _record_attempt(self, attempt: int, destination: Destination) -> None:
         outbox = self._router.outbox_to(destination)
         self._tried.append(destination)
-        self._open[attempt] = outbox, outbox.next_record
+        self._open_attempts[attempt] = outbox, outbox.next_record
 
     def _set_timer(self, now: float) -> None:
         if self._timer is not None:
@@ -176,26 +180,26 @@ class HedgedRequest:
 
     def _decide(self, attempt: int) -> None:
         """Make an attempt's outcome the result of the request, and wake the caller."""
-        self._decisive = attempt
+        self._deciding_attempt = attempt
         waiting = self._waiting
-        is_in_first_attempt = 0 in self._open
+        is_in_first_attempt = 0 in self._open_attempts
         if is_in_first_attempt and waiting is not None:
             waiting.cancel()
         elif waiting is not None and not waiting.done():
             waiting.set_result(None)
 
     def _result(self) -> AgentMessage:
-        end = self._ends[self._decisive or 0]
-        if isinstance(end, BaseException):
-            raise end
-        if self._decisive in self._hedges:
+        result = self._results[self._deciding_attempt or 0]
+        if isinstance(result, BaseException):
+            raise result
+        if self._deciding_attempt in self._hedges:
             self._statistics.hedges_won += 1
-        return end
+        return result
 
 
-def _outcome(end: AgentMessage | BaseException) -> AttemptOutcome:
-    if isinstance(end, AgentMessage) or is_callers_error(end):
+def _outcome(result: AgentMessage | BaseException) -> AttemptOutcome:
+    if isinstance(result, AgentMessage) or is_callers_error(result):
         return AttemptOutcome.ANSWERED
-    if isinstance(end, PeerLost | UnknownAgent):
+    if isinstance(result, PeerLost | UnknownAgent):
         return AttemptOutcome.LOST
-    return AttemptOutcome.TIMED_OUT if isinstance(end, RequestTimeout) else AttemptOutcome.FAILED
+    return AttemptOutcome.TIMED_OUT if isinstance(result, RequestTimeout) else AttemptOutcome.FAILED

@@ -143,6 +143,7 @@ class Requester:
         self._peers = peers
         self._check_open = check_open
         self._outbox_to = outbox_to
+        # This caches the last request's rounded TTL, and the range of timeouts that round to the same value.
         self._last_ttl = ttl_of(inf)
 
     # -- to one agent --------------------------------------------------------------------------------------------------
@@ -199,7 +200,10 @@ class Requester:
         job_work = JOB_WORK.get()
         is_of_job = job_work is not None and job_work.is_active
         route = self.routes.get((to, settings, ttl_ms, is_of_job))
-        if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
+        has_same_ttl = min_s < timeout_s <= max_s
+        if route is None or not has_same_ttl:
+            return None
+        if self._tracing.is_on and self._tracing.applies():
             return None
         outbox = route.outbox
         if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
@@ -237,6 +241,7 @@ class Requester:
         return request
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
+        """Return a cached or new route for a request. A route with trace headers is never cached."""
         self._last_ttl = ttl_of(timeout_s)
         ttl_ms, _, _ = self._last_ttl
         is_of_job = is_job_work()
@@ -302,17 +307,19 @@ class Requester:
         if not self._peers.is_synced:
             timeout_s -= await self.until_known(to, timeout_s)
         tried: list[Destination] = []
-        closed: UnknownAgent | None = None
+        earlier_error: UnknownAgent | None = None
         while True:
             try:
                 chosen = router.choose(to, self.agent_id, tried)
+                # If the workers limit their concurrency and any of them will do, take the first that has a free slot.
                 if chosen.limit and to.choice in ANY_AGENT and to.node is None:
                     chosen, timeout_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, timeout_s, tried
                     )
                     deadline = clock() + timeout_s
             except UnknownAgent as error:
-                raise closed or error from None
+                # No agent is left to try. An earlier agent's error explains the failure better.
+                raise earlier_error or error from None
             if settings.idempotent:
                 plan = RequestPlan(settings.hedge_after_s)
                 choose = partial(router.choose, to, self.agent_id)
@@ -324,7 +331,7 @@ class Requester:
                 tried.append(chosen)
                 if len(tried) == MAX_ATTEMPTS:
                     raise
-                closed = error
+                earlier_error = error
                 timeout_s = deadline - clock()
             self.runtime.statistics.requests_failed_over += 1
 

@@ -23,7 +23,7 @@ from zmesh.errors import NetworkError, RequestTimeout, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import DEADLINE
-from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
+from zmesh.messaging.protocol.control import SlotGrant, SlotRequest
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.registry.registry import Registry
 
@@ -44,7 +44,7 @@ NO_SLOT: Final = (
     "or the timeout"
 )
 
-# An ``_Ask`` is identified by (calling agent, worker's node, worker's agent).
+# A ``_SlotDemand`` is identified by (calling agent, worker's node, worker's agent).
 _Key = tuple[int, str, int]
 
 
@@ -66,7 +66,7 @@ class _WaitQueue:
         self.capability = capability
         self.waiters: list[_Waiter] = []  # The list is sorted.
         self.moved_at = now  # A request last got a slot at this time.
-        self.asks: dict[Destination, _Ask] = {}
+        self.demands: dict[Destination, _SlotDemand] = {}
         self.candidates: Collection[Destination] = ()
         self.is_due = False  # ``_reconcile`` is scheduled for this queue.
 
@@ -97,7 +97,7 @@ class _WaitQueue:
         return slots, priority
 
 
-class _Ask:
+class _SlotDemand:
     """The state of one wait queue's ``SlotRequest`` to one worker agent."""
 
     __slots__ = ("destination", "priority", "queue", "sent_at", "slots", "unused")
@@ -124,7 +124,7 @@ class SlotRequester:
         self._registry = registry
         self._router = router
         self._queues: dict[tuple[int, str], _WaitQueue] = {}
-        self._asks: dict[_Key, _Ask] = {}
+        self._demands: dict[_Key, _SlotDemand] = {}
         self._has_left = False
         self._numbers = count()
         # The first choice rotates, so that idle agents get requests in turn.
@@ -153,7 +153,7 @@ class SlotRequester:
         inherited = DEADLINE.get()
         history = runtime.history.series(to.name, "calls")
 
-        def left() -> float:
+        def remaining_s() -> float:
             began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
             deadline = began + timeout_s
             if inherited is not None:
@@ -161,8 +161,10 @@ class SlotRequester:
             return deadline - clock()
 
         def check_time() -> None:
+            """Fail the request if its time is up. Otherwise check again at its deadline, which may move."""
             nonlocal timer
-            if (left_s := left()) > 0:
+            left_s = remaining_s()
+            if left_s > 0:
                 timer = runtime.loop.call_later(left_s + TIMER_STEP_S, check_time) if left_s < inf else None
             elif not waiter.grant.done():
                 runtime.statistics.requests_timed_out += 1
@@ -172,10 +174,11 @@ class SlotRequester:
         check_time()
         history.add_queued(1)
         try:
-            return await waiter.grant, left()
+            return await waiter.grant, remaining_s()
         except BaseException:
             queue.remove(waiter)
             self._reconcile_soon(queue)
+            # The caller may have been cancelled just after it was granted a slot.
             if waiter.grant.done() and not waiter.grant.cancelled() and waiter.grant.exception() is None:
                 self._give_back(waiter.grant.result(), from_agent)
             raise
@@ -186,10 +189,10 @@ class SlotRequester:
 
     def _give_back(self, destination: Destination, from_agent: int) -> None:
         """Return a granted slot whose request is not sent."""
-        ask = self._asks.get((from_agent, destination.node_id, destination.agent_id))
-        if ask is not None:
-            ask.unused += 1
-            self._reconcile_soon(ask.queue)
+        demand = self._demands.get((from_agent, destination.node_id, destination.agent_id))
+        if demand is not None:
+            demand.unused += 1
+            self._reconcile_soon(demand.queue)
         elif destination.limit:
             self._send(destination, SlotRequest(destination.agent_id, from_agent, slots=0, priority=0, unused=1))
 
@@ -202,19 +205,22 @@ class SlotRequester:
                 _fail(queue.waiters, error)
 
     def _receive_grant(self, outbox: Outbox, control: SlotGrant) -> None:
-        ask = self._asks.get((control.to_agent, outbox.origin.node_id, control.agent))
-        if ask is None:
+        demand = self._demands.get((control.to_agent, outbox.origin.node_id, control.agent))
+        if demand is None:
             # Refuse in the next tick, because an agent on this node would still be in the middle of granting.
             self._runtime.loop.call_soon(self._refuse_grant, outbox, control)
             return
-        queue = ask.queue
-        ask.slots = max(0, ask.slots - 1)
-        if ask.destination not in queue.candidates or not queue.give(ask.destination, self._runtime.clock()):
-            ask.unused += 1
+        queue = demand.queue
+        demand.slots = max(0, demand.slots - 1)
+        is_used = False
+        if demand.destination in queue.candidates:
+            is_used = queue.give(demand.destination, self._runtime.clock())
+        if not is_used:
+            demand.unused += 1
         self._reconcile_soon(queue)
 
     def _refuse_grant(self, outbox: Outbox, control: SlotGrant) -> None:
-        if (control.to_agent, outbox.origin.node_id, control.agent) in self._asks:
+        if (control.to_agent, outbox.origin.node_id, control.agent) in self._demands:
             self._receive_grant(outbox, control)
         elif outbox.closed is None:
             outbox.send_control(SlotRequest(control.agent, control.to_agent, slots=0, priority=0, unused=1))
@@ -239,14 +245,19 @@ class SlotRequester:
         is_overdue = bool(queue.waiters) and now - min(queue.waiters[0].since, queue.waiters[-1].since) >= ASK_ALL_S
         if is_overdue:
             # Agents without a concurrency limit always have room.
-            unlimited = [each for each in candidates if not each.limit]
-            while unlimited and queue.give(unlimited[next(self._rotation) % len(unlimited)], now):
-                pass
+            unlimited = [agent for agent in candidates if not agent.limit]
+            while unlimited:
+                chosen = unlimited[next(self._rotation) % len(unlimited)]
+                is_used = queue.give(chosen, now)
+                if not is_used:
+                    break
+
+        # An overdue queue asks every agent for as many slots as it can use. Otherwise, it asks for one per request.
         requests = inf if is_overdue else len(queue.waiters)
-        quotas = self._quotas([each for each in candidates if each.limit], requests)
-        for destination in dict.fromkeys((*queue.asks, *quotas)):
+        quotas = self._quotas([agent for agent in candidates if agent.limit], requests)
+        for destination in dict.fromkeys((*queue.demands, *quotas)):
             slots, priority = queue.demand_for(destination, quotas.get(destination, 0))
-            self._ask(queue, destination, slots, priority, now)
+            self._update_demand(queue, destination, slots, priority, now)
         if not queue.waiters and self._queues.get((queue.from_agent, queue.capability)) is queue:
             del self._queues[queue.from_agent, queue.capability]
 
@@ -262,7 +273,7 @@ class SlotRequester:
             return ()
         # Only a request that is being retried excludes agents. It has queued again, so it is usually the last.
         last = queue.waiters[-1]
-        if last.excluding and all(each in last.excluding for each in candidates):
+        if last.excluding and all(candidate in last.excluding for candidate in candidates):
             _fail(
                 [last],
                 UnknownAgent(
@@ -273,11 +284,11 @@ class SlotRequester:
 
     def _quotas(self, candidates: list[Destination], requests: float) -> dict[Destination, int]:
         """The most slots to ask of each agent, so that ``requests`` are spread over those that seem least busy."""
-        if requests >= sum(each.limit for each in candidates):
-            return {each: each.limit for each in candidates}
+        if requests >= sum(agent.limit for agent in candidates):
+            return {agent: agent.limit for agent in candidates}
         # Divide the requests evenly, and give the remainder to the least busy agents. The rotation breaks ties.
         first = next(self._rotation) % len(candidates)
-        order = sorted(candidates[first:] + candidates[:first], key=lambda each: each.outstanding / each.limit)
+        order = sorted(candidates[first:] + candidates[:first], key=lambda agent: agent.outstanding / agent.limit)
         share, remainder = divmod(int(requests), len(order))
         quotas = {}
         for index, destination in enumerate(order):
@@ -285,27 +296,29 @@ class SlotRequester:
             quotas[destination] = min(destination.limit, wanted)
         return quotas
 
-    def _ask(self, queue: _WaitQueue, destination: Destination, slots: int, priority: int, now: float) -> None:
+    def _update_demand(
+        self, queue: _WaitQueue, destination: Destination, slots: int, priority: int, now: float
+    ) -> None:
         """Tell an agent how many slots the queue wants, if that has changed or is due to be repeated."""
         key = queue.from_agent, destination.node_id, destination.agent_id
-        ask = queue.asks.get(destination)
-        if ask is None:
+        demand = queue.demands.get(destination)
+        if demand is None:
             if not slots:
                 return
-            ask = queue.asks[destination] = self._asks[key] = _Ask(queue, destination)
+            demand = queue.demands[destination] = self._demands[key] = _SlotDemand(queue, destination)
         # The agent must be told if more slots are wanted, none any more, or at another priority. A smaller number is
         # not worth a message, because surplus grants are given back.
-        has_changed = slots > ask.slots or (ask.slots and (not slots or priority != ask.priority))
+        has_changed = slots > demand.slots or (demand.slots and (not slots or priority != demand.priority))
         if not slots:
-            del queue.asks[destination]
-            if self._asks.get(key) is ask:
-                del self._asks[key]
-        if has_changed or ask.unused or (slots and now - ask.sent_at >= ASK_AGAIN_S):
-            control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, ask.unused)
-            ask.slots = slots
-            ask.priority = priority
-            ask.unused = 0
-            ask.sent_at = now
+            del queue.demands[destination]
+            if self._demands.get(key) is demand:
+                del self._demands[key]
+        if has_changed or demand.unused or (slots and now - demand.sent_at >= ASK_AGAIN_S):
+            control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, demand.unused)
+            demand.slots = slots
+            demand.priority = priority
+            demand.unused = 0
+            demand.sent_at = now
             self._send(destination, control)
 
     def _send(self, destination: Destination, control: SlotRequest) -> None:

@@ -85,6 +85,7 @@ class Stream:
         self._next_agent: int | None = None
         # The attempt on a late node stays open until the current agent has delivered an item.
         self._earlier: _Attempt | None = None
+        # These two and ``_followed`` describe the current attempt, as in ``_Attempt``. The first read opens it.
         self._agent_id = 0
         self._opened: OpenRequest | None = None
         self._is_over = False
@@ -111,6 +112,7 @@ class Stream:
         if followed.waiter is not None:
             raise UsageError("another asyncio task is already waiting for an item of this stream")
         try:
+            # The overall deadline also applies to items that have arrived but were not read.
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
                 raise self._requests.silence(self._agent_id, followed)
             while not followed.items:
@@ -120,6 +122,7 @@ class Stream:
             self._close(error)
             raise
         item = followed.items.popleft()
+        # Taking an item makes room, so the handler may get more credit.
         granted = None if followed.sink is None else followed.sink.take(len(item))
         if granted is not None and self._opened is not None and not self._opened.future.done():
             route = self._opened.route
@@ -169,12 +172,11 @@ class Stream:
         """If the current agent's node is late, choose another agent, and wake the reader so that it asks that one."""
         opened = self._opened
         capability = self._failover_capability
-        if (
-            opened is None
-            or capability is None
-            or (self._items_received and not self._resume)
-            or self._next_agent is not None
-        ):
+        if opened is None or capability is None:
+            return
+        # Once items have arrived, another agent can take over only if the stream is resumable.
+        cannot_move = self._items_received and not self._resume
+        if cannot_move or self._next_agent is not None:
             return
         router = self._requester.router
         outbox = opened.route.outbox
@@ -194,11 +196,11 @@ class Stream:
         if self._followed.items or _has_succeeded(opened):
             self._drop_earlier()
         elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
-            self._go_back(earlier)
+            self._return_to_earlier(earlier)
         elif earlier is not None and opened.future.done():
             # The other agent has failed, perhaps because it cannot resume, so try no further ones.
             self._failover_capability = None
-            self._go_back(earlier)
+            self._return_to_earlier(earlier)
         elif agent_id is not None and not opened.future.done():
             await self._ask_instead(agent_id, opened)
 
@@ -222,7 +224,7 @@ class Stream:
         self._opened = other
         self._followed = followed
 
-    def _go_back(self, earlier: _Attempt) -> None:
+    def _return_to_earlier(self, earlier: _Attempt) -> None:
         """Cancel the current attempt, and continue with the earlier one."""
         if self._opened is not None:
             self._requests.give_up(self._opened)
@@ -260,6 +262,7 @@ class Stream:
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
             chosen = requester.router.choose(to, requester.agent_id, self._tried)
+            # If the workers limit their concurrency and any of them will do, take the first that has a free slot.
             if chosen.limit and to.choice in ANY_AGENT and to.node is None:
                 left_s = self._followed.until - self._runtime.clock()
                 chosen, left_s = await requester.slot_requester.wait(
@@ -295,7 +298,7 @@ class Stream:
                 break
         if self._resume and isinstance(error, PeerLost):
             return await self._resume_when_possible()
-        raise self._explained(error) from None
+        raise self._error_for_reader(error) from None
 
     async def _resume_when_possible(self) -> OpenRequest:
         """Request the remaining items, and retry until an agent is available or the stream times out."""
@@ -307,10 +310,10 @@ class Stream:
             except (PeerLost, UnknownAgent) as error:
                 if clock() >= deadline:
                     lost = PeerLost(f"the stream's node was lost, and no other agent took over: {error}")
-                    raise self._explained(error if isinstance(error, PeerLost) else lost) from None
+                    raise self._error_for_reader(error if isinstance(error, PeerLost) else lost) from None
             await asyncio.sleep(RETRY_S)
 
-    def _explained(self, error: BaseException) -> BaseException:
+    def _error_for_reader(self, error: BaseException) -> BaseException:
         """Convert the error of a request into the error that the stream's reader gets."""
         progress = f"items received: {self._items_received}"
         if isinstance(error, HandlerFailed) and error.error_type == NOT_RESUMABLE:

@@ -25,7 +25,7 @@ from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeo
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import (
+from zmesh.messaging.protocol.control import (
     MAX_DETAIL_CHARS,
     MAX_REPORTED,
     SUPPORTS_HISTORY,
@@ -34,8 +34,8 @@ from zmesh.messaging.protocol.frames import (
     AskLosses,
     LossReport,
     ReportedLoss,
-    encodable,
 )
+from zmesh.messaging.protocol.frames import encodable
 from zmesh.messaging.protocol.loss_log import Loss, LossCause
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
@@ -68,7 +68,7 @@ class MeshActivity:
         problems: Callable[[], list[Incident]],
         propagation: PropagationCheck,
     ) -> None:
-        """``statistics`` and ``problems`` return those of this node."""
+        """Register the request handlers. ``statistics`` and ``problems`` return those of this node."""
         self._problems = problems
         self._propagation = propagation
         self._own = plane.runtime.node_id
@@ -82,7 +82,7 @@ class MeshActivity:
         plane.dispatcher.register_control(AskLosses, self._handle_losses_request)
 
     async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
-        """See ``AgentNetwork.activity``."""
+        """Return the activity of a node. Raises ``PeerLost``, ``UsageError`` or ``RequestTimeout``."""
         if node_id == self._own:
             return NodeActivity(
                 node_id=node_id,
@@ -107,12 +107,13 @@ class MeshActivity:
             statistics=read_report(report),
             sent_to=report.sent_to,
             agents=report.agents,
-            problems=None if report.problems is None else [_read_problem(*each) for each in report.problems],
+            problems=None if report.problems is None else [_read_problem(*fields) for fields in report.problems],
             failures=report.failures,
             errors=report.errors,
         )
 
     def _handle_request(self, reply_to: Outbox, request: AskActivity) -> None:
+        # This extra entry tells the asker that this version also answers ``AskHistory``.
         numbers = {SUPPORTS_HISTORY: 1}
         durations: dict[str, tuple[int, list[int]]] = {}
         for name, value in msgspec.structs.asdict(self._statistics()).items():
@@ -130,24 +131,28 @@ class MeshActivity:
         """Add as many problems and errors to a report as fit. Only an administrator gets their texts."""
         # Unlike ``may``, ``may_some`` does not count a refusal. That matters because a dashboard asks every second.
         may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
-        problems = [
-            (each.kind, each.at_ms, _detail(each.source), _detail(each.reason))
-            if may_read
-            else (each.kind, each.at_ms, "", "")
-            for each in _every_kind_first(self._problems())
-        ]
+        problems = []
+        for problem in _every_kind_first(self._problems()):
+            if may_read:
+                problems.append((problem.kind, problem.at_ms, _detail(problem.source), _detail(problem.reason)))
+            else:
+                problems.append((problem.kind, problem.at_ms, "", ""))
         reported = _fitting(problems, _room_in(report))
         if may_read and 0 < len(reported) < len(problems):
-            # Append the number of omitted problems to the last problem's reason, which is the tuple's fourth field.
+            # Append the number of omitted problems to the last problem's reason.
             more = f"... and {len(problems) - len(reported):,} more: run 'zmesh doctor' on that machine"
-            reported[-1] = (*reported[-1][:3], f"{reported[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
+            kind, at_ms, source, reason = reported[-1]
+            shortened = reason[: MAX_DETAIL_CHARS - len(more)]
+            reported[-1] = (kind, at_ms, source, shortened + more)
         report = replace(report, problems=reported)
         return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
 
     async def losses(self, timeout_s: float, on_unreached: Callable[[Unreached], object] | None = None) -> list[Loss]:
-        """See ``AgentNetwork.all_losses``."""
+        """Collect the recent losses of all nodes, oldest first. ``on_unreached`` gets each node that is left out."""
         records = [
-            each for each in self._registry.table.present_records() if not each.client and each.node_id != self._own
+            record
+            for record in self._registry.table.present_records()
+            if not record.client and record.node_id != self._own
         ]
         reported = await query_each(
             partial(self._losses_of, timeout_s=timeout_s),
@@ -156,8 +161,8 @@ class MeshActivity:
             lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
         if on_unreached is not None:
-            for each in await self._propagation.unreached([record.node_id for record in records], reported):
-                on_unreached(each)
+            for unreached in await self._propagation.unreached([record.node_id for record in records], reported):
+                on_unreached(unreached)
         own = self._runtime.losses.log.losses()[-MAX_REPORTED:]
         found = (loss for losses in (own, *reported) if isinstance(losses, list) for loss in losses)
         return sorted(found, key=lambda loss: loss.when_ms)
@@ -182,8 +187,9 @@ class MeshActivity:
             )
         # Skip unknown causes, which a node with a later version may report.
         known = frozenset(LossCause)
-        losses = [each for each in reversed(report.losses) if each.cause in known]
-        return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]
+        losses = [loss for loss in reversed(report.losses) if loss.cause in known]
+        # Both classes have the same fields. Only the first one, the cause, needs converting.
+        return [Loss(LossCause(loss.cause), *astuple(loss)[1:]) for loss in losses]
 
     def _handle_losses_request(self, reply_to: Outbox, request: AskLosses) -> None:
         reported: list[ReportedLoss] = []
@@ -194,20 +200,23 @@ class MeshActivity:
             reply_to.append_control(LossReport(request.ticket, reported))
 
     def _sent_to(self) -> dict[str, int]:
+        """Return how many records this node has sent to each of its busiest peers."""
         busiest = nlargest(MAX_REPORTED, self._links.all(), key=lambda link: link.next_record)
         return {link.node_id: link.next_record - 1 for link in busiest}
 
     def _agents(self) -> dict[int, tuple[int, int]]:
-        busiest = nlargest(MAX_REPORTED, self._mailboxes.items(), key=lambda each: each[1].delivered)
-        return {agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for agent_id, mailbox in busiest}
+        """Return the numbers of delivered and of unfinished messages for each of the busiest agents."""
+        busiest = nlargest(MAX_REPORTED, self._mailboxes.values(), key=lambda mailbox: mailbox.delivered)
+        return {mailbox.agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for mailbox in busiest}
 
     def _failures(self) -> dict[int, int]:
         """The number of failures of each of the agents that have failed most recently."""
-        failed = [(agent_id, each.failures) for agent_id, each in self._mailboxes.items() if each.failures.count]
-        latest = nlargest(MAX_REPORTED, failed, key=lambda each: max(each[1].errors.values()))
-        return {agent_id: failures.count for agent_id, failures in latest}
+        failed = {agent_id: mailbox.failures for agent_id, mailbox in self._mailboxes.items() if mailbox.failures.count}
+        latest = nlargest(MAX_REPORTED, failed, key=lambda agent_id: max(failed[agent_id].errors.values()))
+        return {agent_id: failed[agent_id].count for agent_id in latest}
 
     def _errors(self) -> list[tuple[int, int, str]]:
+        """Return the agents' latest errors as (agent id, time in ms, text), newest first."""
         errors = [
             (agent_id, at_ms, text)
             for agent_id, mailbox in self._mailboxes.items()

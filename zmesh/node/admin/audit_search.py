@@ -18,7 +18,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskAudit, AuditReport
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskAudit, AuditReport
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
@@ -56,7 +56,7 @@ class AuditSearch:
         rpc: NodeRpc,
         propagation: PropagationCheck,
     ) -> None:
-        """``files`` is the log of this machine, if there is one."""
+        """Register the request handler. ``files`` is the log of this machine, if there is one."""
         self._propagation = propagation
         self._runtime = plane.runtime
         self._registry = registry
@@ -67,16 +67,8 @@ class AuditSearch:
         plane.dispatcher.register_control(AskAudit, self._handle_request)
 
     async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
-        """See ``AgentNetwork.search_audit_logs``."""
-        own = self._runtime.node_id
-        # Choose one node of each machine. Nodes that are up come first, then suspected ones, then disconnected ones.
-        machines = {machine_of(own): own}
-        for record in (*self._registry.records_up(), *self._registry.table.present_records()):
-            if not record.client:
-                machines.setdefault(machine_of(record.node_id), record.node_id)
-        for node in self._registry.nodes(NodeStatus.DISCONNECTED):
-            if not (node.is_client or node.has_left):
-                machines.setdefault(machine_of(node.node_id), node.node_id)
+        """Search the log of every machine, and return one result for each, even if it could not be searched."""
+        machines = self._one_node_per_machine()
         found = await query_each(
             lambda name: self._findings(name, query, timeout_s),
             machines.values(),
@@ -89,11 +81,13 @@ class AuditSearch:
             for findings in found
             if findings.unreached is None or self._propagation.is_awaited(findings.node_id)
         ]
+
         # Drop duplicates, because nodes with unrelated names may still share a machine and its log.
         seen: set[AuditEntry] = set()
         for index, findings in enumerate(found):
             found[index] = replace(findings, entries=tuple(entry for entry in findings.entries if entry not in seen))
             seen.update(findings.entries)
+
         # Also report the machines that belong to the mesh, but have no node that could be asked.
         off = {
             machine.name
@@ -101,6 +95,19 @@ class AuditSearch:
             if machines.keys().isdisjoint((machine.name, machine.home))
         }
         return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
+
+    def _one_node_per_machine(self) -> dict[str, str]:
+        """Map each machine to the node that is asked for its log."""
+        own = self._runtime.node_id
+        # Nodes that are up come first, then suspected ones, then disconnected ones.
+        machines = {machine_of(own): own}
+        for record in (*self._registry.records_up(), *self._registry.table.present_records()):
+            if not record.client:
+                machines.setdefault(machine_of(record.node_id), record.node_id)
+        for node in self._registry.nodes(NodeStatus.DISCONNECTED):
+            if not (node.is_client or node.has_left):
+                machines.setdefault(machine_of(node.node_id), node.node_id)
+        return machines
 
     async def _findings(self, node_id: str, query: AuditQuery, timeout_s: float) -> AuditFindings:
         if node_id == self._runtime.node_id:

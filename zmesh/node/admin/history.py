@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -23,7 +23,7 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import SUPPORTS_HISTORY, ActivityReport, AskActivity, AskHistory, HistoryReport
+from zmesh.messaging.protocol.control import SUPPORTS_HISTORY, ActivityReport, AskActivity, AskHistory, HistoryReport
 from zmesh.node.admin.activity import REPORT_BYTES
 from zmesh.registry.registry import Registry
 
@@ -33,8 +33,8 @@ POLL_INTERVAL_S: Final = 5.0
 FIRST_REPORT_S: Final = 1.0
 # The collector remembers its read position for this many departed nodes, in case they were only partitioned.
 MAX_DEPARTED: Final = 256
-# In a large mesh, the collector polls about this many nodes per second that have statistics, and as many that have
-# none.
+# In a large mesh, about this many nodes are polled per second. The rate applies separately to the nodes that have
+# statistics and to those that have none.
 VISITS_PER_S: Final = 4.0
 VISIT_TIMEOUT_S: Final = 5.0
 
@@ -66,7 +66,8 @@ class HistoryReporter:
             return
         report = self._report(request)
         if report is None:
-            self._held = {name: held for name, held in self._held.items() if held[0].closed is None}
+            # Hold the request until something changes, and drop those of collectors that have gone.
+            self._held = {name: (outbox, held) for name, (outbox, held) in self._held.items() if outbox.closed is None}
             self._held[reply_to.origin.node_id] = reply_to, request
         else:
             reply_to.send_control(report)
@@ -147,11 +148,14 @@ class HistoryCollector:
         self._totals.prune(minute, workers)
         keys = self._totals.keys()
         keys += [(function, "calls") for function in workers]
-        return [
-            self._totals.history(key, minute, sorted(filter(self._is_missing, workers.get(key[0], ()))))
-            for key in sorted(set(keys))
-            if name in (None, key[0])
-        ]
+
+        histories = []
+        for key in sorted(set(keys)):
+            function_name, _ = key
+            if name is None or name == function_name:
+                missing_workers = sorted(filter(self._is_missing, workers.get(function_name, ())))
+                histories.append(self._totals.history(key, minute, missing_workers))
+        return histories
 
     def _workers(self) -> dict[str, set[str]]:
         """Map each function's name to the ids of the nodes that serve the function."""
@@ -166,7 +170,8 @@ class HistoryCollector:
         """Return whether the totals may lack a node's statistics, because it is unresponsive or has not reported."""
         node = self._registry.table.nodes.get(node_id)
         cursor = self._cursors.get(node_id)
-        return node is None or node.status in UNRESPONSIVE or cursor is None or not cursor.epoch
+        has_reported = cursor is not None and cursor.epoch != 0
+        return node is None or node.status in UNRESPONSIVE or not has_reported
 
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
@@ -183,6 +188,7 @@ class HistoryCollector:
                 self._update_poller(node)
 
     def _update_poller(self, node: NodeInfo) -> None:
+        """Start, replace or stop the task that polls a node, according to its status and incarnation."""
         name = node.node_id
         is_wanted = node.status is not NodeStatus.DISCONNECTED and (node.is_self or not node.is_client)
         if name in self._pollers:
@@ -213,9 +219,12 @@ class HistoryCollector:
             future.set_result(None)
 
     async def _follow(self, node_id: str, cursor: _HistoryCursor) -> None:
+        """Keep polling a node until it is no longer listed, or turns out not to support the history."""
         while node_id in self._registry.table.nodes:
             with suppress(NetworkError, TimeoutError):
-                async with self._visit() if self._is_visited(node_id) else nullcontext():
+                scope: AbstractAsyncContextManager[None]
+                scope = self._visit() if self._is_visited(node_id) else nullcontext()
+                async with scope:
                     if not await self._is_supported(node_id):
                         cursor.epoch = 0
                         break
@@ -224,6 +233,7 @@ class HistoryCollector:
         self._end_first_report(node_id)
 
     def _is_visited(self, node_id: str) -> bool:
+        """Whether the node is polled in turns, as in a large mesh, instead of with a long poll."""
         return len(self._pollers) > MAX_QUERIED and node_id != self._runtime.node_id
 
     @asynccontextmanager

@@ -23,7 +23,7 @@ from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice
 from zmesh.registry.registry import Registry
@@ -85,7 +85,7 @@ class MeshInventory:
         )
 
     async def listing(self, timeout_s: float) -> InventoryListing:
-        """See ``AgentNetwork.inventory``."""
+        """Fetch the other issuers' entries, and return all machines and invitations, with who was not reached."""
         asked = self._other_issuers()
         failures = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
         self._record_all_contacts()
@@ -128,8 +128,10 @@ class MeshInventory:
         """Return a warning for each role that a machine has, but that the policy does not mention."""
         # ``store`` reports an inventory that cannot be accessed.
         with suppress(KeystoreError):
-            if (inventory := await in_thread(self._home.inventory)) is not None:
-                return tuple(warnings_about((await in_thread(inventory.listing, self._runtime.wall_ms())).machines))
+            inventory = await in_thread(self._home.inventory)
+            if inventory is not None:
+                listing = await in_thread(inventory.listing, self._runtime.wall_ms())
+                return tuple(warnings_about(listing.machines))
         return ()
 
     def _has_fingerprint(self, record: NodeRecord, fingerprint: str) -> bool:
@@ -193,7 +195,8 @@ class MeshInventory:
             return
         own = self._runtime.node_id
         try:
-            if (inventory := await in_thread(self._home.inventory)) is not None:
+            inventory = await in_thread(self._home.inventory)
+            if inventory is not None:
                 await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
                 await self._prune(inventory)
         except KeystoreError as error:
@@ -220,20 +223,23 @@ class MeshInventory:
 
     async def run(self) -> None:
         """Store contacts, and exchange changes with the other issuers. Runs until cancelled."""
+        # These are the times at which to record the contact with all nodes, and to write the file.
         record_all_at = 0.0
         store_at = 0.0
         stored_at = -inf
+        # The ledger's stamp and the list of issuers at the last notification. A change of either needs a new one.
         announced = None
-        others: list[NodeRecord] = []
+        other_issuers: list[NodeRecord] = []
         while True:
             # While there are other issuers, the loop polls: other processes may change the ledger unannounced.
-            if not others:
+            if not other_issuers:
                 wake_at = min(record_all_at, store_at) if self._unstored_contacts else record_all_at
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wake_at - self._runtime.clock()):
                         await self._wakeup.wait()
             await asyncio.sleep(BATCH_S)
             self._wakeup.clear()
+
             if self._runtime.clock() >= record_all_at:
                 record_all_at = self._runtime.clock() + CONTACT_S
                 self._record_all_contacts()
@@ -242,20 +248,23 @@ class MeshInventory:
             if self._unstored_contacts and self._runtime.clock() >= store_at:
                 stored_at = self._runtime.clock()
                 await self.store()
-            others = self._other_issuers() if self._is_issuer() else []
-            if not others:
+
+            other_issuers = self._other_issuers() if self._is_issuer() else []
+            if not other_issuers:
                 continue
             # The code that uses the ledger reports its errors.
             with suppress(KeystoreError):
-                issued = await in_thread(lambda: self._home.authority().stamp())
-                version = issued, [(issuer.node_id, issuer.incarnation) for issuer in others]
+                ledger_stamp = await in_thread(lambda: self._home.authority().stamp())
+                version = ledger_stamp, [(issuer.node_id, issuer.incarnation) for issuer in other_issuers]
                 if version != announced:
                     announced = version
-                    self._notify(others)
+                    self._notify(other_issuers)
+
+            # Fetch the entries that may have changed. An issuer that does not answer is asked again next time.
             asked = self._to_ask
             self._to_ask = set()
             failures = await asyncio.gather(
-                *(self._fetch(issuer, FETCH_TIMEOUT_S) for issuer in others if issuer.node_id in asked)
+                *(self._fetch(issuer, FETCH_TIMEOUT_S) for issuer in other_issuers if issuer.node_id in asked)
             )
             self._to_ask.update(
                 failure.node_id for failure in failures if failure is not None and failure.cause == "silent"
@@ -274,15 +283,15 @@ class MeshInventory:
         """
         nodes = self._registry.table.nodes
         records = (nodes[name].record for name in (self._runtime.node_id, *self._issuers) if name in nodes)
-        here = [record for record in records if record.authority]
-        own = {_directory_of(record) for record in here if record.node_id == self._runtime.node_id}
+        issuers = [record for record in records if record.authority]
+        own_directories = {_directory_of(record) for record in issuers if record.node_id == self._runtime.node_id}
         # The last record of each directory wins, so the sort prefers nodes whose version supports rulings.
         found = {
             _directory_of(record): record
-            for record in sorted(here, key=lambda record: record.supports_rulings)
+            for record in sorted(issuers, key=lambda record: record.supports_rulings)
             if not record.client
         }
-        return [record for directory, record in found.items() if directory not in own]
+        return [record for directory, record in found.items() if directory not in own_directories]
 
     def _notify(self, others: list[NodeRecord]) -> None:
         for record in others:
@@ -303,13 +312,16 @@ class MeshInventory:
             )
         try:
             async with asyncio.timeout(timeout_s):
-                while (first or not pages) and len(pages) < MAX_PAGES:
+                while len(pages) < MAX_PAGES:
                     page = await self._rpc.call(name, partial(AskInventory, first=first), InventoryPage)
                     if page.refusal:
                         return Unreached(name, "refused", page.refusal)
                     pages.append(page.entries)
                     first = page.next
-            await in_thread((await self._open()).add_pages, pages, self._runtime.wall_ms())
+                    if not first:
+                        break
+            inventory = await self._open()
+            await in_thread(inventory.add_pages, pages, self._runtime.wall_ms())
         except TimeoutError:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         except KeystoreError as error:

@@ -23,7 +23,7 @@ from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.enforcer import (
@@ -91,7 +91,7 @@ class MeshPolicy:
         rpc: NodeRpc,
         rulings: Rulings,
     ) -> None:
-        """``rulings`` are those of this machine."""
+        """Register the request handlers. ``rulings`` are the CA's signed decisions that this machine has stored."""
         self._runtime = plane.runtime
         self._access = plane.runtime.access
         self._registry = registry
@@ -105,7 +105,7 @@ class MeshPolicy:
         # While a large order is being parsed, this field holds the newest order that has arrived.
         self._to_parse: PolicyOrder | None = None
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
-        plane.dispatcher.register_control(RefusalsLeft, self._inherit)
+        plane.dispatcher.register_control(RefusalsLeft, self._take_over_refusals)
         self._access.on_policy.append(agent_manager.policy_changed)
 
     async def start(self, order: PolicyOrder | None) -> None:
@@ -129,6 +129,7 @@ class MeshPolicy:
             self._install(order, texts, _parse(texts))
 
     async def _parse_newest(self) -> None:
+        """Parse ``_to_parse`` on a thread and install it. Start again if a newer order has arrived meanwhile."""
         try:
             while (order := self._to_parse) is not None:
                 texts = await in_thread(texts_of, order)
@@ -195,7 +196,7 @@ class MeshPolicy:
         return [f"zmesh before 0.7 ignores may.watch, so {effect}: upgrade zmesh there"]
 
     def explain(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
-        """See ``AgentNetwork.explain_policy``."""
+        """Parse a sentence such as "phone may ask lights", and return it with what the policy decides."""
         policy = self._access.policy
         if policy is None:
             raise UsageError("there is no access policy, so every node is allowed to do everything")
@@ -249,6 +250,7 @@ class MeshPolicy:
             return NodePolicy(node_id)
         lists = zip(REFUSAL_KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
         refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
+        # A digest of 0 means that the node has reported none.
         differs = report.number != self.number or report.digest not in (0, self._digest)
         return NodePolicy(node_id, report.number, refusals=tuple(refusals), differs=differs)
 
@@ -268,10 +270,7 @@ class MeshPolicy:
             self._runtime.tasks.spawn(self._send_history(reply_to, request))
             return
         refusals = self._access.refusals() if is_administrator else []
-        refused, would_refuse, would_allow = (
-            [(refusal.node, _short_description(refusal), refusal.count) for refusal in of_kind]
-            for of_kind in _by_kind(refusals)
-        )
+        refused, would_refuse, would_allow = map(_as_reported, _by_kind(refusals))
         if reply_to.closed is None:
             reply_to.append_control(
                 PolicyReport(request.ticket, self.number, refused, would_refuse, would_allow, digest=self._digest)
@@ -284,7 +283,7 @@ class MeshPolicy:
     # -- the history ---------------------------------------------------------------------------------------------------
 
     async def history(self) -> list[PolicyOrder]:
-        """See ``AgentNetwork.policy_history``."""
+        """Return the past policies: those of this machine, completed with those that only other machines have."""
         rulings = await in_thread(self._refreshed)
         own = self._runtime.node_id
         orders = await in_thread(own_history, rulings)
@@ -354,7 +353,7 @@ class MeshPolicy:
             with suppress(NetworkError):
                 self._rpc.notify(successor, RefusalsLeft(order.number, *lists))
 
-    def _inherit(self, reply_to: Outbox, request: RefusalsLeft) -> None:
+    def _take_over_refusals(self, reply_to: Outbox, request: RefusalsLeft) -> None:
         """Take over the refusals of a node that is leaving."""
         if self._order is None or self._order.number != request.number:
             return
@@ -384,6 +383,11 @@ def _by_kind(refusals: list[Refusal]) -> list[list[Refusal]]:
             others = sum(refusal.count for refusal in listed[last:])
             listed[last:] = [Refusal(OTHERS, "", others, kind)]
     return lists
+
+
+def _as_reported(refusals: list[Refusal]) -> list[tuple[str, str, int]]:
+    """Convert refusals to the entries of a ``PolicyReport``."""
+    return [(refusal.node, _short_description(refusal), refusal.count) for refusal in refusals]
 
 
 def _short_description(refusal: Refusal) -> str:

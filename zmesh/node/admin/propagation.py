@@ -1,6 +1,7 @@
 """Finds out which machines have the CA's decisions: revocations, delegations, roles, invitations and the policy.
 
-Nodes with the same decisions have the same digest of them. So one request serves for every kind of decision.
+These signed decisions are called *rulings*. Nodes with the same rulings have the same digest of them, so one request
+serves for every kind of ruling.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import AskRulings, RulingsReport
+from zmesh.messaging.protocol.control import AskRulings, RulingsReport
 from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.inventory import Machine
@@ -56,7 +57,10 @@ class PropagationCheck:
         problems: Callable[[], list[Incident]],
         revocation_of: Callable[[str], str],
     ) -> None:
-        """``problems`` returns those of this node, and ``revocation_of`` why a listed node was revoked."""
+        """Register the request handler.
+
+        ``problems`` returns the problems of this node. ``revocation_of`` returns why a listed node was revoked, or "".
+        """
         self._runtime = plane.runtime
         self._registry = registry
         self._home = home
@@ -80,12 +84,7 @@ class PropagationCheck:
         "runs an older version that ...".
         """
         own = self._runtime.node_id
-        records = [
-            record
-            for record in self._registry.table.present_records()
-            if (not record.client or record.node_id == own) and concerns(machine_of(record.node_id))
-            if not self._revocation_of(record.node_id)
-        ]
+        records = self._nodes_to_ask(concerns)
         until = self._runtime.clock() + timeout_s
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(LOCAL_APPLY_TIMEOUT_S)):
@@ -94,14 +93,16 @@ class PropagationCheck:
             return Reach(
                 (), (Unreached(own, "silent", "it has not loaded the change yet, so no other node has been notified"),)
             )
+
+        # Ask this node first. The verdict on a node is None if it has confirmed the rulings.
         records.sort(key=lambda record: record.node_id != own)
-        least_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), LATE_TURN_S))
+        min_wait_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), LATE_TURN_S))
 
         async def confirm(record: NodeRecord) -> Unreached | None:
-            return await self._confirm(record, max(until - self._runtime.clock(), least_s), timeout_s, ignored)
+            return await self._confirm(record, max(until - self._runtime.clock(), min_wait_s), timeout_s, ignored)
 
         verdicts = await query_each(
-            confirm, records, least_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
+            confirm, records, min_wait_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
         )
         reached = [
             machine_of(record.node_id) if record.client else record.node_id
@@ -117,6 +118,16 @@ class PropagationCheck:
         }
         unreached = await self.unreached(remaining, remaining.values(), concerns, OFF)
         return Reach(tuple(sorted(set(reached))), tuple(unreached))
+
+    def _nodes_to_ask(self, concerns: Callable[[str], bool]) -> list[NodeRecord]:
+        """Return the present nodes of the machines concerned, except for revoked nodes and other clients."""
+        records = []
+        for record in self._registry.table.present_records():
+            if record.client and record.node_id != self._runtime.node_id:
+                continue
+            if concerns(machine_of(record.node_id)) and not self._revocation_of(record.node_id):
+                records.append(record)
+        return records
 
     def _has_left(self, node_id: str) -> bool:
         node = self._registry.table.nodes.get(node_id)
@@ -149,37 +160,42 @@ class PropagationCheck:
         the explanation ``why_off``, each expected machine of which no node was asked, and each node that ``_lost``
         returns.
         """
-        asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
+        asked = {machine_of(node_id) for node_id in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
-        off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
-        off |= {
-            name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
+        off = {
+            machine.name
+            for machine in expected
+            if concerns(machine.name) and asked.isdisjoint((machine.name, machine.home))
         }
-        failed = [each for each in answers if isinstance(each, Unreached) and self.is_awaited(each.node_id)]
+        lost = await self._lost(expected)
+        off |= {name for name in lost if concerns(machine_of(name)) and machine_of(name) not in off}
+
+        failed = [answer for answer in answers if isinstance(answer, Unreached) and self.is_awaited(answer.node_id)]
         failed += [Unreached(name, "off", why_off) for name in off.difference(nodes)]
-        return sorted(failed, key=lambda each: each.node_id)
+        return sorted(failed, key=lambda failure: failure.node_id)
 
     async def expected(self) -> list[Machine]:
         """Return the other machines that should be reached, according to the inventory or else the registry."""
         now_ms = self._runtime.wall_ms()
         # An unreadable inventory does not prevent a decision. The code that writes the inventory reports the error.
         with suppress(KeystoreError):
-            if (inventory := await in_thread(self._home.inventory)) is not None:
+            inventory = await in_thread(self._home.inventory)
+            if inventory is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
-                return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
-        names = [each.node_id for each in self._registry.nodes() if not (each.is_client or each.is_ephemeral)]
+                return [machine for machine in listing.expected(now_ms) if machine.name not in inventory.own]
+        names = [node.node_id for node in self._registry.nodes() if not (node.is_client or node.is_ephemeral)]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
 
     async def _lost(self, expected: list[Machine]) -> set[str]:
         """Nodes that may be frozen or cut off, although another node of their machine has answered."""
-        machines = {each.name for each in expected}
-        gone = [each for each in self._registry.nodes() if self._registry.table.is_gone(each.node_id)]
-        silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
+        machines = {machine.name for machine in expected}
+        gone = [node for node in self._registry.nodes() if self._registry.table.is_gone(node.node_id)]
+        silent = {node.node_id for node in gone if not (node.has_left or node.is_client)}
         # A silent node of this machine counts only if its process still runs.
         running: set[str] = set()
         if silent:
             with suppress(KeystoreError):
-                running = {each.node_id for each in await in_thread(self._home.local_nodes)}
+                running = {node.node_id for node in await in_thread(self._home.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:
@@ -225,7 +241,7 @@ class PropagationCheck:
         if not record.supports_rulings:
             # An earlier version has the digest in its heartbeats, and says nothing about its disk.
             digest = self._control.rulings_digest(record.node_id)
-            return RulingsReport(0, digest, digest)
+            return RulingsReport(ticket=0, digest=digest, stored=digest)
         try:
             return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
         except NetworkError:  # The node has restarted, or is gone.
@@ -239,9 +255,10 @@ class PropagationCheck:
         digest = self._control.rulings_digest(self._runtime.node_id)
         stored = await in_thread(self._stored_digest)
         cannot_store = any(problem.kind == IncidentKind.RULINGS_NOT_STORED for problem in self._problems())
-        return RulingsReport(0, digest, stored, cannot_store or not stored)
+        return RulingsReport(ticket=0, digest=digest, stored=stored, cannot_store=cannot_store or not stored)
 
     def _stored_digest(self) -> int:
+        """Return the digest of the rulings on the disk, or 0 if they cannot be read."""
         try:
             self._stored = self._stored or self._home.open_rulings()
             self._stored.refresh()

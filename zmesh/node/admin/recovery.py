@@ -16,7 +16,7 @@ from zmesh.errors import MinorityPartition, NetworkError, PeerLost, RequestTimeo
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskReplicas, ReplicaReport, ReplicaState
+from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskReplicas, ReplicaReport, ReplicaState
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.auditor import Auditor
 from zmesh.registry.registry import Registry
@@ -83,7 +83,7 @@ class RecoveryService:
     # -- the calling node ----------------------------------------------------------------------------------------------
 
     async def recover(self, *, dry_run: bool, timeout_s: float) -> StoreRecovery:
-        """See ``AgentNetwork.recover_store``."""
+        """Make the best surviving replica the only voter. With ``dry_run``, only report what would happen."""
         check_seconds(timeout_s=timeout_s)
         self._runtime.access.check(Act.ADMINISTER)
         try:
@@ -132,6 +132,7 @@ class RecoveryService:
                 raise UsageError(
                     "the Raft store works, because a majority of its voters is reachable: there is nothing to recover"
                 )
+
             answers = await asyncio.gather(*(self._survey(record, names) for record, names in hosts))
             # A node that has not answered may have the best log, or may have died a moment ago.
             if None in answers:
@@ -143,15 +144,17 @@ class RecoveryService:
             check_one_store((node_id, state.group_id) for node_id, state in found)
             host, source = max(found, key=recency)
             survivors = [state.name for _, state in found if state.group_id == source.group_id]
+
             # If a voter's machine is up, one of its nodes may be about to open the file, or may have died a moment ago.
             up = {machine_of(record.node_id) for record in self._registry.table.present_records()}
             may_return = any(machine_of(name) in up for name in _lost_voters(source, survivors))
             has_leader = any(state.has_leader for _, state in found)
-            if not (has_leader or may_return or _has_majority(source, survivors)):
+            has_quorum = has_leader or _has_majority(source, survivors)
+            if not has_quorum and not may_return:
                 return host, source, survivors
             if self._runtime.clock() >= doubt_until:
-                if has_leader or _has_majority(source, survivors):
-                    raise UsageError(_majority_is_up(source, survivors))
+                if has_quorum:
+                    raise UsageError(_explain_needless_recovery(source, survivors))
                 return host, source, survivors
             await asyncio.sleep(POLL_S)
 
@@ -187,6 +190,7 @@ class RecoveryService:
         return None
 
     async def _ask(self, node_id: str, source: ReplicaState | None) -> Sequence[ReplicaState]:
+        """Return the states of a node's replicas. With ``source``, the node first recovers the store from that one."""
         if node_id == self._runtime.node_id:
             return await self._serve(node_id, source)
         report = await self._rpc.call(node_id, partial(AskReplicas, recover=source), ReplicaReport)
@@ -232,7 +236,7 @@ class RecoveryService:
             )
         running = [name for _, names in self._trusted_hosts() for name in names]
         if state.has_leader or _has_majority(state, running):
-            raise UsageError(_majority_is_up(state, running))
+            raise UsageError(_explain_needless_recovery(state, running))
         await lifecycle.recover(self._runtime.wall_ms())
         lost = ", ".join(_lost_voters(state, running))
         detail = f"at revision {state.revision}, without the voters {lost}"
@@ -252,7 +256,7 @@ def _lost_voters(state: ReplicaState, up: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted({*state.voters, *state.outgoing}.difference(up)))
 
 
-def _majority_is_up(state: ReplicaState, up: Sequence[str]) -> str:
+def _explain_needless_recovery(state: ReplicaState, up: Sequence[str]) -> str:
     voters = ", ".join(name for name in state.voters if name in up) or "through another node"
     return (
         f"a majority of the voters is reachable ({voters}), so a recovery would lose writes needlessly. If the store "

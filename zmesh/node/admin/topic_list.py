@@ -17,7 +17,7 @@ from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import AskTopics, ReportedPublisher, ReportedSubscriber, TopicsReport
+from zmesh.messaging.protocol.control import AskTopics, ReportedPublisher, ReportedSubscriber, TopicsReport
 from zmesh.messaging.validation import checked_group
 from zmesh.registry.registry import Registry
 from zmesh.security.propagation import Unreached
@@ -63,9 +63,13 @@ class TopicList:
             timeout_s,
             lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
-        return entries, [each for each in failures if each and self._registry.table.is_present(each.node_id)]
+        return entries, [
+            failure for failure in failures if failure and self._registry.table.is_present(failure.node_id)
+        ]
 
     async def _ask(self, record: NodeRecord, pattern: str, timeout_s: float, entries: list[Entry]) -> Unreached | None:
+        """Add a node's entries to ``entries``. Returns None if they are complete, and otherwise the reason why not."""
+
         def add_part(report: TopicsReport) -> bool:
             entries.extend(report.entries)
             return report.is_last or len(entries) > MAX_ENTRIES
@@ -89,16 +93,19 @@ class TopicList:
 
     def _handle_request(self, reply_to: Outbox, request: AskTopics) -> None:
         entries = self._entries_for(reply_to.origin.node_id, request.pattern)
-        for at in range(0, max(1, len(entries)), ENTRIES_PER_PART):
-            end = at + ENTRIES_PER_PART
+        # An empty list is sent as one empty part.
+        for start in range(0, max(1, len(entries)), ENTRIES_PER_PART):
+            end = start + ENTRIES_PER_PART
             if reply_to.closed is None:
-                reply_to.append_control(TopicsReport(request.ticket, entries[at:end], is_last=end >= len(entries)))
+                reply_to.append_control(TopicsReport(request.ticket, entries[start:end], is_last=end >= len(entries)))
 
     def _entries_for(self, asker: str, pattern: str) -> list[Entry]:
-        allowed = (each for each in self._entries(pattern) if may_observe(self._runtime, asker, each.group))
+        """Return the entries that ``asker`` may see. One entry beyond the limit shows that the list is incomplete."""
+        allowed = (entry for entry in self._entries(pattern) if may_observe(self._runtime, asker, entry.group))
         return list(islice(allowed, MAX_ENTRIES + 1))
 
     def _entries(self, pattern: str) -> Iterator[Entry]:
+        """Yield this node's subscribers, and then its publishers, for the topics that match the pattern."""
         now = self._runtime.clock()
         for group, agent_id, mode, queue in self._groups.memberships.subscribers():
             if overlaps(pattern, group) and agent_id in self._mailboxes:
@@ -108,9 +115,10 @@ class TopicList:
         for name, topic in self._groups.publisher.published.items():
             meter = topic.meter
             if name is not None and meter.messages and matches(pattern, name):
+                # *Guests* are the agents that act for clients. They are reported together, as ``has_clients``.
                 guests = self._runtime.access.guests
-                agents = [each for each in meter.agents if each in self._mailboxes and each not in guests]
-                has_clients = any(each in guests for each in meter.agents)
+                agents = [sender for sender in meter.agents if sender in self._mailboxes and sender not in guests]
+                has_clients = any(sender in guests for sender in meter.agents)
                 slow_nodes = topic.machine.slow_subscribers()[:MAX_SLOW_NODES]
                 yield ReportedPublisher(
                     name, agents, meter.messages, *meter.rates(now), now - meter.last_at, slow_nodes, has_clients

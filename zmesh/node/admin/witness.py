@@ -21,7 +21,7 @@ from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation, Refused
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import (
+from zmesh.messaging.protocol.control import (
     MAX_CHECKPOINTS,
     MAX_DETAIL_CHARS,
     AskCheckpoints,
@@ -81,7 +81,10 @@ class Witness:
         write_entry: WriteEntry,
         reset_log: Callable[[SignedLogReset], Awaitable[None]],
     ) -> None:
-        """``reset_log`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise."""
+        """Register the request handlers.
+
+        ``reset_log`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise.
+        """
         self._reset_log = reset_log
         self._runtime = plane.runtime
         self._registry = registry
@@ -89,6 +92,7 @@ class Witness:
         self._files = files
         self._rpc = rpc
         self._write_entry = write_entry
+        # The signatures that this node has made are read from its own log on first use.
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
         self._signing = asyncio.Lock()
@@ -124,6 +128,7 @@ class Witness:
         return [name for *_, name in chosen[:WITNESSES]]
 
     async def _have_signed_by(self, node_id: str, end: LogEnd, signed_reset: SignedLogReset | None) -> bool:
+        """Ask one witness to sign, and return whether it has. A contradicting checkpoint raises the alarm."""
         # The witness may have been offline when the log was reset.
         if signed_reset is not None:
             await self.send_reset(node_id, signed_reset)
@@ -165,18 +170,21 @@ class Witness:
             self._runtime.with_min_wait(ANSWER_S),
             lambda _name: None,
         )
-        found = [
-            checkpoint
-            for report in filter(None, reports)
-            for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log)
+        found = []
+        for report in filter(None, reports):
             # Earlier versions, whose ``refusal`` is None, know no resets, and so still report logs that have ended.
-            if report.refusal is not None or checkpoint.log not in ended
-        ]
+            knows_resets = report.refusal is not None
+            for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log):
+                if knows_resets or checkpoint.log not in ended:
+                    found.append(checkpoint)
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
     async def own_logs_of(self, machine: str) -> list[str]:
         """The logs of that machine which this node has signed."""
-        return (await self._load(self._files)).logs_of(machine) if self._files is not None else []
+        if self._files is None:
+            return []
+        logs = await self._load(self._files)
+        return logs.logs_of(machine)
 
     async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
         """Notify a node of the reset of a log. Returns None if it has accepted that."""
@@ -196,7 +204,8 @@ class Witness:
         identity = self._home.identity
         # A client may lack the key. A node reports such an error when it writes to the log.
         with suppress(KeystoreError):
-            if (files := self._home.audit) is not None:
+            files = self._home.audit
+            if files is not None:
                 return await in_thread(log_reset_of, files, identity.mesh_id, identity.authority_public)
         return None
 
@@ -257,9 +266,13 @@ class Witness:
         try:
             signed = read_log_reset(proof, identity.mesh_id, identity.authority_public)
             reset = signed.reset
-            if files is None or reset.log in (await self._load(files)).begun:
+            if files is None:
+                return ""
+            logs = await self._load(files)
+            if reset.log in logs.begun:
                 return ""
             await self._check_right(signed)
+            # If the signer itself sends a reset of this machine's log, it asks this node to carry the reset out.
             is_order = reset.machine == machine_of(identity.node_id) and sender == reset.by
             if is_order and await in_thread(files.log_id) != reset.log:
                 await self._reset_log(signed)
@@ -295,8 +308,15 @@ class Witness:
                 self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
                 self._signed_at.pop(node_id, None)
         entry = signed.entry(0, "as a witness")
-        more = {name: getattr(entry, name) for name in ("outcome", "rule", "detail", "proof")}
-        self._write_entry(entry.event, entry.who, entry.target, **more)
+        self._write_entry(
+            entry.event,
+            entry.who,
+            entry.target,
+            outcome=entry.outcome,
+            rule=entry.rule,
+            detail=entry.detail,
+            proof=entry.proof,
+        )
 
     def _countersign(self, signed: SignedLogs, node_id: str, key: str, end: LogEnd) -> list[bytes]:
         """Sign the end of a log. Returns the signature, or an earlier one that contradicts this end."""
@@ -309,16 +329,20 @@ class Witness:
                 f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
                 "audit accept'"
             )
-            if signed.record_contradiction(node_id, key, end.log):
+            is_new = signed.record_contradiction(node_id, key, end.log)
+            if is_new:
                 self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
                 self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
             if checkpoint.log == end.log:
                 return [proof]
+
+        # Limit the rate of signatures for each node.
         now = self._runtime.clock()
         if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:
             return []
         self._signed_at = {name: at for name, at in self._signed_at.items() if now < at + MIN_INTERVAL_S}
         self._signed_at[node_id] = now
+
         identity = self._home.identity
         proof = countersign(identity, node_id, end, self._runtime.wall_ms())
         is_ephemeral_machine = is_ephemeral(self._registry.certificate_of(node_id))

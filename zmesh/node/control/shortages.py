@@ -9,7 +9,7 @@ from zmesh.base.process.open_files import file_limit_advice, too_many_files, use
 from zmesh.base.system import file_limit
 from zmesh.node.control.dilated_clock import OverloadReporter
 from zmesh.transport.listener_guard import ListenerGuard
-from zmesh.transport.zeromq import BoundSockets
+from zmesh.transport.port_block import BoundSockets
 
 # A shortage begins when the process uses this share of its limit on open files.
 FILES_LOW_SHARE: Final = 0.9

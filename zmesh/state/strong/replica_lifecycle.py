@@ -25,7 +25,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, KeystoreError
-from zmesh.messaging.protocol.frames import ReplicaState
+from zmesh.messaging.protocol.control import ReplicaState
 from zmesh.state.channel import LOG_STREAM, Service
 from zmesh.state.protocol.kv_codec import (
     MemberDamaged,
@@ -94,7 +94,7 @@ class ReplicaLifecycle:
     |------------|----------------------------|---------------------------------------------------------------------|
     | vacant     | ``is_vacant``              | ``bootstrap`` creates a group, or a leader sends its log            |
     | stored     | a file, but no ``replica`` | ``start`` opens the file                                            |
-    | checking   | ``_check``                 | other members have said what they remember of this disk             |
+    | checking   | ``_start_check``           | other members have said what they remember of this disk             |
     | running    | ``replica``                | ``leave``, ``erase``, ``recover`` or ``retire_if_superseded``       |
     | damaged    | ``_damage``                | the leader removes the member, and ``readmit`` empties its file     |
     | readmitted | ``_is_readmitted``         | the new log reaches its floor; until then it counts as missing      |
@@ -146,7 +146,7 @@ class ReplicaLifecycle:
         # The last file was set aside for the recovered group with this id.
         self._superseded_by = b""
         self._histories = HistoryExchange(self._own, settings.incarnation, storage, clock, self._tasks)
-        self._check: _StartCheck | None = None
+        self._start_check: _StartCheck | None = None
         # The log was emptied, and has not reached its floor yet.
         self._is_readmitted = False
         self._ask_readmission_at = 0.0
@@ -189,11 +189,11 @@ class ReplicaLifecycle:
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Work on the file in the background, unless other work is running, or this node is a member."""
         if self.replica is None and self._is_idle:
-            self._run(work, "opening the Raft store")
+            self._start_file_task(work, "opening the Raft store")
         else:
             work.close()
 
-    def _run(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def _start_file_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         self._file_task = self._tasks.spawn(self._report_failure_of(work), name)
 
     async def _report_failure_of(self, work: Coroutine[Any, Any, None]) -> None:
@@ -233,8 +233,8 @@ class ReplicaLifecycle:
                 self._mark_invalid(
                     "its Raft file is older than it was when this node last ran, so the disk was probably rolled back"
                 )
-            elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
-                self._check = _StartCheck()
+            elif self.replica is not None and (self._other_members(self.replica) or not self._has_met()):
+                self._start_check = _StartCheck()
                 self._set_floor(NO_VOTE)
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
@@ -313,7 +313,7 @@ class ReplicaLifecycle:
         self._damage = reason
         replica = self._stop_replica()
         self._update_incident()
-        self._run(self._store_invalid_mark(replica, self._file_task), "marking the Raft replica as invalid")
+        self._start_file_task(self._store_invalid_mark(replica, self._file_task), "marking the Raft replica as invalid")
 
     async def _store_invalid_mark(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
         if replica is not None:
@@ -330,14 +330,14 @@ class ReplicaLifecycle:
         if not self._is_idle:
             return
         deleting = self._delete(self._stop_replica(), self._storage.erase)
-        self._run(deleting, "deleting the Raft replica")
+        self._start_file_task(deleting, "deleting the Raft replica")
         await _wait_for(self._file_task)
 
     def _stop_replica(self) -> RaftReplica | None:
         """Stop voting and answering at once. The caller must close the replica that is returned."""
         replica = self.replica
         self.replica = None
-        self._check = None
+        self._start_check = None
         if replica is not None:
             replica.stop()
             self._server.stop()
@@ -388,7 +388,7 @@ class ReplicaLifecycle:
             raise JournalError(f"the replica {self._own} is starting or stopping: try again")
         group_id = recovered_id(self.group_id, now_ms)
         work = self._recreate(self._stop_replica(), group_id, now_ms)
-        self._run(work, "recovering the Raft store")
+        self._start_file_task(work, "recovering the Raft store")
         await _wait_for(self._file_task)
         recovered = await self.describe()
         if recovered is None or (recovered.group_id, recovered.voters) != (group_id, (self._own,)):
@@ -442,7 +442,7 @@ class ReplicaLifecycle:
                 self._storage,
             )
             retiring = self._delete(self._stop_replica(), self._storage.set_aside)
-            self._run(retiring, "setting the Raft replica aside")
+            self._start_file_task(retiring, "setting the Raft replica aside")
         return True
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -452,11 +452,15 @@ class ReplicaLifecycle:
         message = decode_raft(data)
         group_id = message.group_id
         is_of_own_group = group_id == self.group_id
-        if not is_of_own_group and (self.retire_if_superseded(group_id) or supersedes(self.group_id, group_id)):
+
+        # After a recovery, the old and the new group may both send. That is expected, and is no split brain.
+        is_own_group_replaced = not is_of_own_group and self.retire_if_superseded(group_id)
+        if is_own_group_replaced or (not is_of_own_group and supersedes(self.group_id, group_id)):
             return True
         # The members of a superseded group may still send, and this node must not rejoin it.
         if self._superseded_by and supersedes(self._superseded_by, group_id):
             return True
+
         table = histories_in(data, message)
         if table is not None:
             self._histories.note_own_starts(table)
@@ -465,6 +469,8 @@ class ReplicaLifecycle:
             return True
         if not is_of_own_group:
             return False
+
+        # Compare what the sender remembers of this member with what the disk says.
         if table is not None and self._histories.detector.has_forgotten(table):
             self._mark_invalid(
                 f"its disk was rolled back: {node_id} has seen a more recent state of this node's replica"
@@ -472,12 +478,13 @@ class ReplicaLifecycle:
             return True
         if table is not None:
             self._histories.detector.merge(node_id, table)
+
         is_history_request = isinstance(message, VoteRequest) and not message.term
         if is_history_request:
             self._send(node_id, _encode_history_answer(group_id), is_election=True)
-        elif self._check is not None:
-            self._check.heard[node_id] = message
-            self._continue_start_check(self._clock(), self._check, self.replica)
+        elif self._start_check is not None:
+            self._start_check.heard[node_id] = message
+            self._continue_start_check(self._clock(), self._start_check, self.replica)
         else:
             self._deliver(node_id, message, self.replica)
         return True
@@ -486,6 +493,7 @@ class ReplicaLifecycle:
         """Give Raft a message that has passed the check for a rollback."""
         histories = self._histories
         floor = histories.floor
+        # A readmitted replica learns its floor from the leader's first message.
         if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
             histories.change_floor(_floor_of(message))
             self._set_floor(histories.floor)
@@ -511,6 +519,7 @@ class ReplicaLifecycle:
             # The file could not be opened before, so this is another attempt.
             self.begin(self._resume())
         elif isinstance(message, VoteRequest | TimeoutNow) and not self._is_busy:
+            # The group counts this node as a voter, so the node must have lost its file.
             self._missed_until = self._clock() + MISSED_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
@@ -527,7 +536,7 @@ class ReplicaLifecycle:
 
     # -- the check at the start ----------------------------------------------------------------------------------------
 
-    def _others(self, replica: RaftReplica) -> list[str]:
+    def _other_members(self, replica: RaftReplica) -> list[str]:
         """The other members. A disk that was rolled back does not know those that were added since."""
         names = dict.fromkeys((*replica.status().configuration.members, *self._members_up()))
         return [name for name in names if name != self._own]
@@ -535,14 +544,17 @@ class ReplicaLifecycle:
     def _continue_start_check(self, now: float, check: _StartCheck, replica: RaftReplica) -> None:
         """Ask the running members what they remember of this disk, and end the check once enough have answered."""
         configuration = replica.status().configuration
-        unheard = [name for name in self._others(replica) if name not in check.heard and self._is_up(name)]
+        unheard = [name for name in self._other_members(replica) if name not in check.heard and self._is_up(name)]
         is_only_voter = configuration.electorate == (self._own,)
-        if check.heard or is_only_voter:
+        # Only a sole voter may continue without any answer.
+        has_enough_answers = bool(check.heard) or is_only_voter
+        if has_enough_answers:
             check.until = min(check.until, now + CHECK_S)
-        # The check ends when all running members have answered, or ``CHECK_S`` after the first answer. Only a sole
-        # voter may continue without any answer.
-        if now >= check.until or (not unheard and (check.heard or is_only_voter) and self._has_met()):
-            self._check = None
+
+        # The check ends when all running members have answered, or ``CHECK_S`` after the first answer.
+        have_all_answered = has_enough_answers and not unheard
+        if now >= check.until or (have_all_answered and self._has_met()):
+            self._start_check = None
             self._set_floor(self._histories.floor)
             for node_id, message in check.heard.items():
                 self._deliver(node_id, message, replica)
@@ -559,8 +571,8 @@ class ReplicaLifecycle:
         if self.replica is not None and self.replica.damage:
             self._mark_invalid(self.replica.damage)
         replica = self.replica
-        if replica is not None and self._check is not None:
-            self._continue_start_check(now, self._check, replica)
+        if replica is not None and self._start_check is not None:
+            self._continue_start_check(now, self._start_check, replica)
         elif replica is not None and self._histories.detector.has_begun:
             self._histories.save_if_due(now, replica)
         elif self._damage and now >= self._ask_readmission_at:
@@ -568,9 +580,12 @@ class ReplicaLifecycle:
             self._ask_readmission_at = now + ASK_S
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
+
+        # A readmitted replica counts as a voter again once it has caught up.
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
             self._missed_until = 0.0
+
         if replica is not None and replica.failure:
             reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
@@ -634,6 +649,7 @@ class _StartCheck:
     def __init__(self) -> None:
         # Each member's last message waits here until the check has ended.
         self.heard: dict[str, RaftMessage] = {}
+        # Each silent member maps to the time when it is asked again.
         self.ask_at: dict[str, float] = {}
         self.until = float("inf")
 

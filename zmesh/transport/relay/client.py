@@ -64,8 +64,10 @@ async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayReques
         try:
             async with asyncio.timeout(REQUEST_S if request.purpose is RelayPurpose.CALL else CONNECT_S):
                 send_now(connection, proof.hello + data)
-                send_now(connection, proof.answer(await receive_exactly(connection, PROOF_BYTES), data))
-                reply = Reply((await receive_exactly(connection, 1))[0])
+                relay_proof = await receive_exactly(connection, PROOF_BYTES)
+                send_now(connection, proof.answer(relay_proof, data))
+                (reply_code,) = await receive_exactly(connection, 1)
+                reply = Reply(reply_code)
         except ValueError as error:
             raise ConnectionAbortedError(str(error)) from None
         if reply is not Reply.GRANTED:
@@ -121,7 +123,7 @@ class Tunnel:
         self._max_unanswered_pings = round(timeout_s / self._ping_s)
         self._grace_s = max(self._ping_s, timeout_s * GRACE_SHARE)
         # The number of pings since the relay's last signal.
-        self._unanswered = 0
+        self._unanswered_pings = 0
         # The number of calls whose connections are being opened.
         self._answering = 0
         # The total number of signals received. Any increase shows that the tunnel works.
@@ -131,17 +133,17 @@ class Tunnel:
         """Keep the tunnel open, until this task is cancelled."""
         while True:
             failure = ""
-            signals = self._signals
+            signals_before = self._signals
             try:
                 relay = self._owner.find_relay(self.relay, self.offset)
                 tunnel = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.TUNNEL, self._incarnation))
             except OSError as error:
-                failure = _explained(error)
+                failure = _describe_failure(error)
             else:
                 await self.use(tunnel, relay)
             self._set_state(is_up=False, failure=failure)
             # Only a tunnel that has worked for a while is replaced at once.
-            if self._signals - signals < MIN_PINGS:
+            if self._signals - signals_before < MIN_PINGS:
                 await asyncio.sleep(REDIAL_S)
 
     def _set_state(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
@@ -153,14 +155,14 @@ class Tunnel:
 
     async def use(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Send pings and answer calls until this connection ends. Then release it."""
-        self._unanswered = 0
+        self._unanswered_pings = 0
         self._set_state(is_up=True)
         pinging = self._tasks.spawn(self._ping(tunnel, relay), "relay keepalive")
         try:
             with suppress(OSError, ValueError):
                 while True:
                     signal = decode_signal(await receive_exactly(tunnel, SIGNAL_BYTES))
-                    self._unanswered = 0
+                    self._unanswered_pings = 0
                     self._signals += 1
                     if signal.kind is not SignalKind.INCOMING_CALL:
                         self._set_state(is_up=True, is_busy=signal.kind is SignalKind.BUSY)
@@ -180,22 +182,24 @@ class Tunnel:
         The timeout counts pings instead of seconds, so that a pause of this process is not blamed on the relay.
         """
         in_doubt = asyncio.Event()
-        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "relay tunnel check")
+        checking = self._tasks.spawn(self._end_if_dead(tunnel, relay, in_doubt), "relay tunnel check")
         try:
             with suppress(OSError), closing(InterfaceChanges()) as changes:
-                while self._unanswered < self._max_unanswered_pings:
+                while self._unanswered_pings < self._max_unanswered_pings:
                     send_now(tunnel, PING)
-                    self._unanswered += 1
+                    self._unanswered_pings += 1
                     sent_at = time.time()
                     await asyncio.sleep(self._ping_s)
-                    is_silent = self._unanswered * self._ping_s >= DOUBT_AFTER * self._grace_s
+                    is_silent = self._unanswered_pings * self._ping_s >= DOUBT_AFTER * self._grace_s
+                    # Suspect the tunnel if the network interfaces have changed, the relay is silent, or this machine
+                    # has slept.
                     if changes.take() or is_silent or time.time() - sent_at > SLEPT_S:
                         in_doubt.set()
         finally:
             checking.cancel()
         _end(tunnel)
 
-    async def _check(self, tunnel: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
+    async def _end_if_dead(self, tunnel: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
         """End a tunnel that stays silent although the relay's machine answers a new connection.
 
         The full timeout is for a slow or broken path. Waiting does not help if the path is fine, and a router has
@@ -204,15 +208,15 @@ class Tunnel:
         while True:
             # The event is set just before a ping is sent.
             await in_doubt.wait()
-            signals = self._signals
-            while self._signals == signals:
+            signals_before = self._signals
+            while self._signals == signals_before:
                 if await _is_reachable(relay):
                     break
                 await asyncio.sleep(REDIAL_S)
             await asyncio.sleep(self._grace_s)
             await asyncio.sleep(FINAL_READ_S)
             in_doubt.clear()
-            if self._signals == signals:
+            if self._signals == signals_before:
                 _end(tunnel)
 
     async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
@@ -240,7 +244,7 @@ async def _is_reachable(relay: ControlAddress) -> bool:
     return True
 
 
-def _explained(error: OSError) -> str:
+def _describe_failure(error: OSError) -> str:
     if isinstance(error, RelayRefused):
         return "it is at its connection limit" if error.reply is Reply.FULL else "it has not admitted this node"
     if isinstance(error, TimeoutError):

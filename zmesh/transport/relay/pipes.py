@@ -71,7 +71,8 @@ async def receive_exactly(connection: socket.socket, size: int) -> bytes:
     loop = asyncio.get_running_loop()
     received = b""
     while len(received) < size:
-        if not (more := await loop.sock_recv(connection, size - len(received))):
+        more = await loop.sock_recv(connection, size - len(received))
+        if not more:
             raise ConnectionResetError("the peer closed the connection")
         received += more
     return received
@@ -184,6 +185,7 @@ class Pipe:
         pipes.loop.add_reader(other.fileno(), self._forward, other, one)
 
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+        """Copy one chunk from ``source`` to ``sink``. If the sink cannot take it all, stop reading the source."""
         pipes = self._pipes
         buffer = pipes.buffer
         try:
@@ -196,9 +198,11 @@ class Pipe:
         self.idle_sweeps = 0
         if not size:
             self._pass_on_end(source, sink)
-        elif self._send(sink, buffer[:size]):
+            return
+        has_remainder = self._send(sink, buffer[:size])
+        if has_remainder:
             pipes.loop.remove_reader(source.fileno())
-            pipes.loop.add_writer(sink.fileno(), self._send_rest, source, sink)
+            pipes.loop.add_writer(sink.fileno(), self._send_remainder, source, sink)
 
     def _send(self, sink: socket.socket, data: bytes | memoryview) -> bool:
         """Send as much as the socket takes. Return whether a remainder has to wait."""
@@ -215,10 +219,13 @@ class Pipe:
         self._pipes.held_bytes += len(data) - sent
         return True
 
-    def _send_rest(self, source: socket.socket, sink: socket.socket) -> None:
-        rest = self._unsent.pop(sink)
-        self._pipes.held_bytes -= len(rest)
-        if not self._send(sink, rest) and sink.fileno() >= 0:
+    def _send_remainder(self, source: socket.socket, sink: socket.socket) -> None:
+        """Send the data that waits for ``sink``, and resume reading ``source`` once it is all sent."""
+        unsent = self._unsent.pop(sink)
+        self._pipes.held_bytes -= len(unsent)
+        has_remainder = self._send(sink, unsent)
+        is_open = sink.fileno() >= 0
+        if is_open and not has_remainder:
             self._pipes.loop.remove_writer(sink.fileno())
             self._pipes.loop.add_reader(source.fileno(), self._forward, source, sink)
 

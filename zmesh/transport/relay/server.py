@@ -128,10 +128,10 @@ class RelayServer:
         names = Counter({caller, relayed.node_id})
         limits = self._limits
         if len(self._pipes) + len(self._pending_calls) >= limits.pipes:
-            raise self._full(f"{limits.pipes} connections")
+            raise self._report_full(f"{limits.pipes} connections")
         for member in names:
             if self._pipes.of_owner[member] + self._pending_by_name[member] >= limits.pipes_of_member:
-                raise self._full(f"{limits.pipes_of_member} connections for {member}")
+                raise self._report_full(f"{limits.pipes_of_member} connections for {member}")
         number = next(self._numbers)
         answer = self._pipes.loop.create_future()
         self._pending_calls[number] = relayed, answer
@@ -152,7 +152,7 @@ class RelayServer:
             del self._pending_calls[number]
             self._pending_by_name -= names
 
-    def _full(self, what: str) -> RelayRefused:
+    def _report_full(self, what: str) -> RelayRefused:
         reason = (
             f"this relay is at its limit of {what}, and is refusing new connections: enable relaying on another node "
             "too"
@@ -214,20 +214,22 @@ class RelayServer:
         reason = f"a connection from {address} to this node's relay was refused: {what}"
         self._incidents.report(IncidentKind.REFUSED_RELAY_CONNECTION, source=address, reason=reason)
 
-    def _admitted(self, key: bytes) -> str:
+    def _admitted_name(self, key: bytes) -> str:
+        """Return the name of the node with this key. Raises ``RelayRefused`` if the key is not admitted."""
         if not (node_id := self._name_of(key)):
             raise RelayRefused(Reply.UNKNOWN)
         return node_id
 
     async def _grant(self, connection: socket.socket, key: bytes, request: RelayRequest) -> None:
-        node_id = self._admitted(key)
+        """Serve an authenticated connection as a tunnel, a call, or an answer. Raises ``RelayRefused``."""
+        node_id = self._admitted_name(key)
         if request.purpose is RelayPurpose.TUNNEL:
             await self._serve_tunnel(connection, key, request.number)
         elif request.purpose is RelayPurpose.CALL:
             answer, relayed = await self.call_node(node_id, request.name, request.number, request.port)
             with released_on_failure(answer):
                 # Check again, because the caller may have been revoked in the meantime.
-                self._admitted(key)
+                self._admitted_name(key)
                 send_now(connection, bytes([Reply.GRANTED]))
             self._pipes.join(connection, answer, relayed, *{relayed.node_id, node_id})
         else:
@@ -243,7 +245,7 @@ class RelayServer:
 
     async def _serve_tunnel(self, tunnel: socket.socket, key: bytes, incarnation: int) -> None:
         """Answer a relayed node's pings. This only ends by an exception."""
-        node_id = self._admitted(key)
+        node_id = self._admitted_name(key)
         node_key = (name_hash(node_id), incarnation)
         self._make_room(node_key)
         relayed = self._relayed_nodes[node_key] = _RelayedNode(node_id, tunnel, asyncio.current_task())
@@ -269,7 +271,7 @@ class RelayServer:
         if len(of_name) >= self._limits.tunnels_per_name:
             self._close_tunnel(of_name[0])
         if len(self._relayed_nodes) >= self._limits.relayed_nodes:
-            raise self._full(f"{self._limits.relayed_nodes} nodes")
+            raise self._report_full(f"{self._limits.relayed_nodes} nodes")
 
     def _close_tunnel(self, node_key: tuple[bytes, int]) -> None:
         """End a node's tunnel and its calls, so that the callers try another path at once."""

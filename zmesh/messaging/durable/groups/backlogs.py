@@ -3,6 +3,7 @@
 This module uses these terms:
 
 - A queue's *address* is a made-up agent id, under which the queue's backlog is stored in the outbox.
+- A *row* of the outbox holds a run of consecutive events. A *sequence* is all rows for one agent id at one priority.
 - A member's *prefetch* is how many unfinished events it may have. Below that number, the member *has room*.
 - An *heir* of a backlog is a group whose members may take its events: the original group, or one that has taken its
   place after a deploy changed the topic pattern.
@@ -30,8 +31,8 @@ from zmesh.messaging.durable.locator import (
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
+from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.effects import OutboxKey
-from zmesh.messaging.protocol.frames import GroupState
 
 PAGE_ROWS: Final = 128  # One step reads or assigns at most this many rows, so it never holds up the event loop.
 LEAVING_ROWS: Final = 4096  # A node that leaves has little time, so it needs fewer commits for its backlogs.
@@ -68,7 +69,7 @@ class QueueBacklog:
         self.ending: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
         self.cursors: dict[str, BacklogCursor] = {}  # The key is the heir's pattern.
         # This is set when a cursor skips an event because none of the heir's current members may receive it.
-        self.has_refused = False
+        self.has_skipped_forbidden = False
 
     def is_searched(self, pattern: str) -> bool:
         """Whether the heir with this pattern has been offered every row."""
@@ -106,7 +107,7 @@ class QueueBacklogs:
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
         # These backlogs have work to do, because they have heirs, or their group has ended.
-        self._served: dict[QueueBacklog, None] = {}
+        self._active: dict[QueueBacklog, None] = {}
         # One transaction assigns at most this many rows. The limit shrinks while commits fail.
         self._max_assigned_rows = LEAVING_ROWS
 
@@ -115,7 +116,7 @@ class QueueBacklogs:
         backlog = self.all.get((stored.to_agent, stored.priority))
         if backlog is None:
             backlog = self.all[stored.to_agent, stored.priority] = QueueBacklog(stored)
-            self._served[backlog] = None
+            self._active[backlog] = None
         size = size_in_row(stored)
         self._spans.held_bytes += size - stored.payload_bytes
         stored.payloads = None
@@ -134,28 +135,31 @@ class QueueBacklogs:
 
         Without ``everywhere``, only the backlogs that already had work are updated.
         """
-        backlogs = self.all.values() if everywhere else list(self._served)
+        backlogs = self.all.values() if everywhere else list(self._active)
         for backlog in backlogs:
             heirs = self._locator.heirs(backlog.queue)
             ending = self._locator.ending_of(backlog.queue)
             topics = [heir.without_members() for heir in heirs]
             has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
             # Search from the start again if an event that was skipped may now have a taker.
-            if has_new_topics or ending is not backlog.ending or (backlog.has_refused and heirs != backlog.heirs):
+            has_new_ending = ending is not backlog.ending
+            may_be_allowed_now = backlog.has_skipped_forbidden and heirs != backlog.heirs
+            if has_new_topics or has_new_ending or may_be_allowed_now:
                 backlog.cursors.clear()
-                backlog.has_refused = False
+                backlog.has_skipped_forbidden = False
             backlog.heirs = heirs
             backlog.ending = ending
             if heirs or ending:
-                self._served[backlog] = None
+                self._active[backlog] = None
             else:
-                self._served.pop(backlog, None)
-        return sorted(self._served, key=lambda backlog: (-backlog.priority, backlog.oldest[0].timestamp_ms))
+                self._active.pop(backlog, None)
+        return sorted(self._active, key=lambda backlog: (-backlog.priority, backlog.oldest[0].timestamp_ms))
 
     def must_wait(self, stored: StoredSpan) -> bool:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
         has_backlog = self._work.work_of(address_of(stored.target)) > 0
-        return has_backlog or stored.to_agent in self._work.awaited or self._work.room(stored.to_agent) <= 0
+        is_claimed_by_backlog = stored.to_agent in self._work.awaited
+        return has_backlog or is_claimed_by_backlog or self._work.room(stored.to_agent) <= 0
 
     def is_catching_up(self, stored: StoredSpan) -> bool:
         """Whether the member that was chosen for new events has room for their queue's whole backlog too."""
@@ -166,7 +170,7 @@ class QueueBacklogs:
         if not 0 < waiting <= self._work.room(stored.to_agent):
             return False
         backlog = self.all.get((address, stored.priority))
-        return backlog is None or not backlog.has_refused
+        return backlog is None or not backlog.has_skipped_forbidden
 
     async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
         """Choose members of an heir for the next rows of a backlog, and reserve their room.
@@ -181,22 +185,28 @@ class QueueBacklogs:
         self._work.awaited.update(free)
         if all(self._work.room(agent_id) <= 0 for agent_id in free):
             return []
+
         cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
         ahead = await self._read_ahead(backlog, cursor)
         chosen: list[tuple[StoredSpan, int]] = []
         size = 0
         while ahead and size < PAGE_BYTES and len(chosen) < self._max_assigned_rows:
             stored = ahead[0]
-            if heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is heir:
-                members = self._locator.allowed(stored, heir.members)
-                backlog.has_refused = backlog.has_refused or not members
-                if members:
-                    member = self._work.least_busy(agent_id for agent_id in members if agent_id in free)
-                    if member is None:
-                        break
-                    chosen.append((stored, member))
-                    self._work.reserve(member, len(stored.senders))
-                    size += stored.payload_bytes
+            if heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is not heir:
+                ahead.popleft()
+                continue
+            members = self._locator.allowed(stored, heir.members)
+            if not members:
+                backlog.has_skipped_forbidden = True
+                ahead.popleft()
+                continue
+            member = self._work.least_busy(agent_id for agent_id in members if agent_id in free)
+            if member is None:
+                # No member has room. The row stays at the cursor for the next call.
+                break
+            chosen.append((stored, member))
+            self._work.reserve(member, len(stored.senders))
+            size += stored.payload_bytes
             ahead.popleft()
         return await self._copies(backlog, chosen) if chosen else []
 
@@ -265,6 +275,7 @@ class QueueBacklogs:
 
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
         """Stop counting a row that is deleted."""
+        # A commit has succeeded, so the limit that ``retry`` has lowered may grow again.
         self._max_assigned_rows = min(2 * self._max_assigned_rows, LEAVING_ROWS)
         backlog.removed += 1
         backlog.count -= len(stored.senders)
@@ -285,7 +296,8 @@ class QueueBacklogs:
         If rows are counted but none is found, the journal has set them aside as damaged, and the backlog ends.
         """
         last = backlog.last
-        if oldest := await self.heads(backlog, 0, MAX_NAMED):
+        oldest = await self.heads(backlog, after=0, limit=MAX_NAMED)
+        if oldest:
             backlog.oldest = oldest
         elif backlog.count and backlog.last == last:
             self._spans.held_bytes -= backlog.payload_bytes
@@ -295,8 +307,8 @@ class QueueBacklogs:
 
     def _end(self, backlog: QueueBacklog) -> None:
         del self.all[backlog.sequence]
-        self._served.pop(backlog, None)
-        self._work.awaited.difference_update(one for heir in backlog.heirs for one in heir.members)
+        self._active.pop(backlog, None)
+        self._work.awaited.difference_update(member for heir in backlog.heirs for member in heir.members)
 
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""
@@ -306,7 +318,10 @@ class QueueBacklogs:
                 # The id ends with the message's number, so only one page needs to be read.
                 _, _, number = message_id.rpartition(":")
                 after = int(number, 16) - 1
-            while 0 <= after < backlog.last and (page := await self.heads(backlog, after, PAGE_ROWS)):
+            while 0 <= after < backlog.last:
+                page = await self.heads(backlog, after, PAGE_ROWS)
+                if not page:
+                    break
                 if any(message_id in stored.ids() for stored in page):
                     return True
                 after = backlog.last if backlog.has_own_ids else page[-1].last

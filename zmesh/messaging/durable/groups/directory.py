@@ -30,7 +30,7 @@ from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import (
+from zmesh.messaging.protocol.control import (
     GROUPS_PER_PART,
     AskGroups,
     DurableGroup,
@@ -64,6 +64,8 @@ RETRY_S: Final = 5.0
 POLL_S: Final = 2.0
 # A group that is presumed replaced gets this long to start again. Subscribers of one program start within that time.
 PRESUMED_S: Final = 5.0
+# The member table never has this version, so it makes ``_update_keepers`` choose again.
+OUTDATED: Final = -1
 
 
 class _FollowedKeeper(NamedTuple):
@@ -99,7 +101,7 @@ class GroupDirectory:
         """
         self.table = GroupTable(int(absence_s * 1000), self.is_served, plane.runtime.clock_steps.skipped_ms)
         self._runtime = plane.runtime
-        self._own = plane.runtime.node_id
+        self._node_id = plane.runtime.node_id
         self._registry = registry
         self._rpc = rpc
         self._durable = durable
@@ -107,24 +109,27 @@ class GroupDirectory:
         self._signer = signer
         self._quorum = GroupQuorum(plane.runtime, registry, home, absence_s)
         self._announce_copy = announce_copy
-        self._is_loaded = False
-        self._is_announced = False
+
+        self._is_loaded = False  # The records in the journal have been read.
+        self._is_announced = False  # This node's record says that it has a copy.
+        # Once any node has a directory, a timer runs ``_check``. Until then, a change of the mesh only schedules
+        # ``_count_machines``.
         self._is_checking = False
         self._is_count_due = False
-        self._knows_mesh = False
+        self._has_finished_discovery = False
         # This is true once the node has reason to believe that it sees the whole mesh. A node that remembers no keepers
         # from an earlier run must first ask some.
         self._is_informed = self._quorum.was_informed
         self._keepers: list[str] = []
-        self._chosen_at = -1  # The keepers were chosen from this version of the member table.
+        self._keepers_version = OUTDATED  # The keepers were chosen from this version of the member table.
         self._followed: dict[str, _FollowedKeeper] = {}
         # Maps each followed node whose directory has arrived to whether it has a quorum. None means unknown.
-        self._answers: dict[str, bool | None] = {}
+        self._reported_quorums: dict[str, bool | None] = {}
         # These nodes get all changes from this one. The values are their incarnations.
         self._listeners: dict[str, int] = {}
         self._unsaved: dict[Key, None] = {}
         # This task ends when all changes so far are stored and passed on.
-        self._settling: asyncio.Task[None] | None = None
+        self._last_propagation: asyncio.Task[None] | None = None
         # Maps each local agent that serves a group to that group.
         self._members: dict[int, Key] = {}
         # Maps each predecessor of those groups to the time since which it has had no member.
@@ -148,7 +153,7 @@ class GroupDirectory:
         if node is not None and node.record.has_durable_groups:
             self._is_checking = True
             self._runtime.timers.add(self._check, CHECK_S)
-        elif not self._is_count_due and machine_of(node_id) != machine_of(self._own):
+        elif not self._is_count_due and machine_of(node_id) != machine_of(self._node_id):
             self._is_count_due = True
             self._runtime.tasks.spawn(self._count_machines())
 
@@ -166,9 +171,9 @@ class GroupDirectory:
             self._is_loaded = True
             for group in stored:
                 self.table.merge(group)
-            self._keep_copy()
+            self._announce_copy_once()
 
-    def _keep_copy(self) -> None:
+    def _announce_copy_once(self) -> None:
         """Announce, once, that this node has a copy of the directory, which makes it a preferred keeper."""
         if self.table.records and not self._is_announced and self._announce_copy is not None:
             self._is_announced = True
@@ -178,25 +183,26 @@ class GroupDirectory:
 
     async def learn(self) -> None:
         """Wait until this node follows the keepers. Returns at once if it already does."""
-        if not self._knows_mesh:
+        if not self._has_finished_discovery:
             has_met_all = await self._peers.wait_until_complete()
-            self._knows_mesh = True
+            self._has_finished_discovery = True
             if not has_met_all:
                 self._quorum.expect_another_machine()
-                self._chosen_at = -1
+                self._keepers_version = OUTDATED
+        # The keepers may change during the wait, which starts further exchanges.
         while exchanges := self._follow():
             await asyncio.wait(exchanges)
         self._is_informed = self._is_informed or not self.is_cut_off
 
     def _follow(self) -> list[asyncio.Task[None]]:
         """Begin to follow the keepers. Returns the exchanges that have not ended."""
-        self._update()
+        self._update_keepers()
         exchanges = []
         for node_id in self._keepers:
-            if node_id == self._own:
+            if node_id == self._node_id:
                 continue
             if node_id not in self._followed:
-                self._answers.pop(node_id, None)
+                self._reported_quorums.pop(node_id, None)
                 self._share(node_id, list(self.table.records.values()))
                 exchange = self._runtime.tasks.spawn(self._exchange(node_id))
                 self._followed[node_id] = _FollowedKeeper(self._registry.incarnation_of(node_id), exchange)
@@ -205,34 +211,44 @@ class GroupDirectory:
                 exchanges.append(exchange)
         return exchanges
 
-    def _update(self, *, is_confirmed: bool = False) -> None:
-        """Choose the keepers, and check the quorum, if the mesh has changed."""
+    def _update_keepers(self, *, is_confirmed: bool = False) -> None:
+        """Choose the keepers, and check the quorum, if the mesh has changed.
+
+        ``is_confirmed`` means that a keeper has just reported a quorum.
+        """
         table = self._registry.table
-        if self._quorum.refresh_members():
-            self._chosen_at = -1
-        if self._quorum.is_overdue and self._peers.is_complete() and self._chosen_at == table.version:
+        have_members_changed = self._quorum.refresh_members()
+        if have_members_changed:
+            self._keepers_version = OUTDATED
+        has_waited_too_long = self._quorum.is_overdue and self._peers.is_complete()
+        is_up_to_date = self._keepers_version == table.version
+        if is_up_to_date and has_waited_too_long:
             self._quorum.give_up()
-        elif self._chosen_at == table.version and not is_confirmed:
+        elif is_up_to_date and not is_confirmed:
             return
-        self._chosen_at = table.version
+
+        self._keepers_version = table.version
         self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
         self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each.incarnation)}
-        self._answers = {name: answer for name, answer in self._answers.items() if name in self._followed}
+        self._reported_quorums = {
+            name: answer for name, answer in self._reported_quorums.items() if name in self._followed
+        }
         self._quorum.update(self._keepers, is_confirmed=is_confirmed)
-        self._quorum.save_soon(is_doubted=self._is_doubted)
+        self._quorum.save_soon(is_doubted=self._may_be_in_minority)
 
     @property
-    def _is_doubted(self) -> bool:
+    def _may_be_in_minority(self) -> bool:
         """Whether this node may have joined a minority: it is not informed yet, and a keeper reports no quorum."""
-        return not self._is_informed and False in map(self._answers.get, self._keepers)
+        return not self._is_informed and False in map(self._reported_quorums.get, self._keepers)
 
     @property
     def is_cut_off(self) -> bool:
         """Whether groups may exist that this node cannot learn of now."""
-        self._update()
-        if self._quorum.is_lost or self._is_doubted:
+        self._update_keepers()
+        if self._quorum.is_lost or self._may_be_in_minority:
             return True
-        return not self._answers and any(name in self._followed for name in self._keepers)
+        # The node is also cut off if it has asked keepers, and none of them has answered.
+        return not self._reported_quorums and any(name in self._followed for name in self._keepers)
 
     async def wait_until_connected(self) -> None:
         """Wait until this node is not cut off, and has exchanged its directory with the keepers."""
@@ -248,6 +264,7 @@ class GroupDirectory:
             self._followed.pop(node_id, None)
 
     def _may_keep(self, record: NodeRecord) -> bool:
+        """Whether a node can be a keeper. It must support the directory, and be allowed to publish or subscribe."""
         access = self._runtime.access
         uses_topics = access.enforced is None or any(
             access.enforced.allows_some(access.actor_of(record.node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
@@ -255,6 +272,7 @@ class GroupDirectory:
         return record.is_revision_7 and not record.client and uses_topics
 
     def _is_up(self, node_id: str, incarnation: int = 0) -> bool:
+        """Whether a node is alive and has this incarnation. An incarnation of 0 matches any."""
         current = self._registry.incarnation_of(node_id)
         return bool(current) and incarnation in (0, current) and self._registry.is_alive(node_id)
 
@@ -264,17 +282,21 @@ class GroupDirectory:
         await self._while_up(node_id, asyncio.wait([asking]), ANSWER_S)
 
     async def _ask(self, node_id: str, *, follows: bool) -> None:
-        """Wait until a node has stored and passed on what it was sent, or its session has ended."""
+        """Wait until a node has stored and passed on what it was sent, or its session has ended.
+
+        The answer says whether the node has a quorum. With ``follows``, the node also sends its directory, and all
+        later changes.
+        """
         with suppress(NetworkError):
             report = await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
-            self._answers[node_id] = report.has_quorum
+            self._reported_quorums[node_id] = report.has_quorum
             if report.has_quorum and (self._quorum.is_lost or not self._is_informed):
                 self._is_informed = True
-                self._update(is_confirmed=True)
-            self._quorum.save_soon(is_doubted=self._is_doubted)
+                self._update_keepers(is_confirmed=True)
+            self._quorum.save_soon(is_doubted=self._may_be_in_minority)
 
     async def _ask_keepers(self) -> None:
-        keepers = [node_id for node_id in self._keepers if node_id in self._answers]
+        keepers = [node_id for node_id in self._keepers if node_id in self._reported_quorums]
         await asyncio.gather(*(self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers))
 
     async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
@@ -302,8 +324,8 @@ class GroupDirectory:
                 self._prune_listeners()
             self._listeners[node_id] = self._registry.incarnation_of(node_id)
             _send_groups(outbox, list(self.table.records.values()))
-        await self._settled()
-        self._update()
+        await self._wait_until_propagated()
+        self._update_keepers()
         has_quorum: bool | None = None  # A node that has not confirmed its mesh does not know.
         if self._quorum.is_lost:
             has_quorum = False
@@ -328,14 +350,14 @@ class GroupDirectory:
             actor = self._runtime.access.certified_actor(policy, name, certificate)
             return bool(policy.find(actor, Act.SUBSCRIBE, group.pattern) or policy.find(actor, Act.ADMINISTER))
 
-        return has_right(node_id, self._registry.certificate_of(node_id) or b"") or (
-            self._signer.is_genuine(group.author, group.certificate, signed_part(group), group.signature)
-            and has_right(group.author, group.certificate)
-        )
+        if has_right(node_id, self._registry.certificate_of(node_id) or b""):
+            return True
+        is_genuine = self._signer.is_genuine(group.author, group.certificate, signed_part(group), group.signature)
+        return is_genuine and has_right(group.author, group.certificate)
 
     def _with_signature(self, group: DurableGroup) -> DurableGroup:
         """Sign a record, so that keepers without a right to its pattern can pass it on while its author is down."""
-        group = replace(group, author=self._own, certificate=self._registry.certificate_of(self._own) or b"")
+        group = replace(group, author=self._node_id, certificate=self._registry.certificate_of(self._node_id) or b"")
         return replace(group, signature=self._signer.sign(signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
@@ -347,26 +369,33 @@ class GroupDirectory:
             groups = list(map(self._with_signature, groups))
         if any(group.key not in self.table.records for group in groups):
             self._unsaved |= dict.fromkeys(self.table.make_room(self._runtime.wall_ms()))
-        news = [self.table.records[group.key] for group in groups if self.table.merge(group)]
-        if not news:
+        merged = []
+        for group in groups:
+            has_changed = self.table.merge(group)
+            if has_changed:
+                merged.append(self.table.records[group.key])
+        if not merged:
             return
-        self._unsaved |= dict.fromkeys(group.key for group in news)
-        self._keep_copy()
+        self._unsaved |= dict.fromkeys(group.key for group in merged)
+        self._announce_copy_once()
+
+        # Listeners get every change. A change from a keeper goes to the other keepers only if this node is one too.
         self._prune_listeners()
         receivers = dict.fromkeys(self._listeners)
-        if source not in self._keepers or self._own in self._keepers:
+        if source not in self._keepers or self._node_id in self._keepers:
             receivers |= dict.fromkeys(self._followed)
         receivers.pop(source, None)
         for node_id in receivers:
-            self._share(node_id, news)
-        self._settling = self._runtime.tasks.spawn(self._settle(list(filter(self._is_up, receivers)), self._settling))
+            self._share(node_id, merged)
+        live_receivers = list(filter(self._is_up, receivers))
+        self._last_propagation = self._runtime.tasks.spawn(self._propagate(live_receivers, self._last_propagation))
         self._runtime.timers.wake()
 
     def _share(self, node_id: str, groups: Sequence[DurableGroup]) -> None:
         if groups and self._registry.incarnation_of(node_id):
             _send_groups(self._rpc.link_to(node_id), groups)
 
-    async def _settle(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
+    async def _propagate(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
         """Wait until a change is stored and sent to ``receivers``, and until the ``earlier`` change is too."""
         flushes = [
             self._while_up(each, self._rpc.link_to(each).flush_control_messages(), FORWARD_S) for each in receivers
@@ -375,9 +404,9 @@ class GroupDirectory:
         if earlier is not None:
             await asyncio.wait([earlier])
 
-    async def _settled(self) -> None:
-        if self._settling is not None and not self._settling.done():
-            await asyncio.wait([self._settling])
+    async def _wait_until_propagated(self) -> None:
+        if self._last_propagation is not None and not self._last_propagation.done():
+            await asyncio.wait([self._last_propagation])
 
     async def _save(self) -> None:
         keys = self._unsaved
@@ -405,7 +434,7 @@ class GroupDirectory:
         """Make a change, and wait until the keepers have stored it, and their listeners have it."""
         self._apply(groups)
         if groups:
-            await asyncio.gather(self._settled(), self._ask_keepers())
+            await asyncio.gather(self._wait_until_propagated(), self._ask_keepers())
 
     async def delete(self, key: Key) -> None:
         """Delete a group. Its publishers then drop its backlog. Raises ``UsageError``."""
@@ -425,7 +454,7 @@ class GroupDirectory:
         await self.load()
         await self.learn()
         now_ms = self._runtime.wall_ms()
-        machine = machine_of(self._own)
+        machine = machine_of(self._node_id)
         own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms, is_revision_8=True)
         is_new = key not in self.table.records or self.table.records[key].has_ended
         changes = self.table.begin(own, set(self._members.values()), former_pattern)
@@ -463,7 +492,7 @@ class GroupDirectory:
 
     def _check(self, now: float) -> float:
         """Follow new keepers, keep this node's groups alive, and end the groups that they replace."""
-        self._update()
+        self._update_keepers()
         if self._is_announced:
             self._follow()
         if not self._members:
@@ -471,6 +500,8 @@ class GroupDirectory:
         now_ms = self._runtime.wall_ms()
         own = dict.fromkeys(self._members.values())
         changes = [change for key in own for change in self.table.confirm(key, now_ms)]
+
+        # A predecessor ends when it has no member left: at once after a rolling deploy, otherwise after a delay.
         unserved = [
             group
             for group in self.table.predecessors(own)

@@ -7,6 +7,7 @@ A group's *backlog* is the events that it has not handled yet. Each publisher st
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -21,7 +22,7 @@ from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import GROUPS_PER_PART, AskBacklogs, DurableGroup, GroupBacklog, GroupsReport
+from zmesh.messaging.protocol.control import GROUPS_PER_PART, AskBacklogs, DurableGroup, GroupBacklog, GroupsReport
 from zmesh.registry.registry import Registry
 
 # A node's answer is not read beyond this many backlogs, so that a faulty node cannot send without end.
@@ -57,16 +58,19 @@ class GroupListing:
             return []
         await self._directory.learn()
         backlogs: dict[Key, list[GroupBacklog]] = {}
-        for answer in await query_each(partial(self._ask, timeout_s), nodes, timeout_s, lambda _node_id: []):
-            for each in answer:
-                backlogs.setdefault((each.pattern, each.queue), []).append(each)
+        answers: Iterable[list[GroupBacklog]]
+        answers = await query_each(partial(self._ask, timeout_s), nodes, timeout_s, lambda _node_id: [])
+        for answer in answers:
+            for part in answer:
+                backlogs.setdefault((part.pattern, part.queue), []).append(part)
+
         table = self._directory.table
         listed = []
         for key, record in sorted(table.records.items()):
             found = backlogs.get(key, [])
             if table.is_live(record, self._runtime.wall_ms()) or found:
-                oldest_ms = min((each.oldest_ms for each in found), default=0)
-                backlog = sum(each.events for each in found)
+                oldest_ms = min((part.oldest_ms for part in found), default=0)
+                backlog = sum(part.events for part in found)
                 listed.append(ListedGroup(record, self._directory.is_served(key), backlog, oldest_ms))
         return listed
 
@@ -85,20 +89,29 @@ class GroupListing:
         return found
 
     def _handle_request(self, reply_to: Outbox, request: AskBacklogs) -> None:
-        found = [each for each in self._backlogs() if may_observe(self._runtime, reply_to.origin.node_id, each.pattern)]
-        for at in range(0, max(1, len(found)), GROUPS_PER_PART):
-            end = at + GROUPS_PER_PART
+        found = [
+            part for part in self._backlogs() if may_observe(self._runtime, reply_to.origin.node_id, part.pattern)
+        ]
+        # Even an empty answer has one part.
+        for start in range(0, max(1, len(found)), GROUPS_PER_PART):
+            end = start + GROUPS_PER_PART
             if reply_to.closed is None:
-                reply_to.append_control(GroupsReport(request.ticket, found[at:end], is_last=end >= len(found)))
+                reply_to.append_control(GroupsReport(request.ticket, found[start:end], is_last=end >= len(found)))
 
     def _backlogs(self) -> list[GroupBacklog]:
         """The events in this node's outbox. Those of a group that was replaced count for its successor."""
+        outbox = self._durable.outbox
+        if outbox is None:
+            return []
         table = self._directory.table
         found = []
-        for encoded, events, oldest_ms in self._durable.outbox.unfinished() if self._durable.outbox else ():
+        for encoded, events, oldest_ms in outbox.unfinished():
             target = decode_target(encoded)
-            if isinstance(target, GroupQueue):
-                keys = (key for key in table.heirs(target) if key in table.records and not table.records[key].has_ended)
-                if (key := next(keys, None)) is not None:
+            if not isinstance(target, GroupQueue):
+                continue
+            # ``heirs`` yields the group itself, and then the chain of its successors.
+            for key in table.heirs(target):
+                if key in table.records and not table.records[key].has_ended:
                     found.append(GroupBacklog(*key, events, oldest_ms))
+                    break
         return found

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.wildcards import WildcardIndex, matches, overlaps
 from zmesh.messaging.durable.locator import GroupQueue, QueueHeir
-from zmesh.messaging.protocol.frames import DurableGroup, GroupState
+from zmesh.messaging.protocol.control import DurableGroup, GroupState
 
 # A group is identified by its pattern and its queue name.
 Key = tuple[str, str]
@@ -59,7 +59,7 @@ class GroupTable:
         self.version = 0  # It grows with each change.
         self._index: WildcardIndex[Key] = WildcardIndex()
         # These groups have, or once had, a successor.
-        self._succeeded: dict[Key, None] = {}
+        self._with_successor: dict[Key, None] = {}
         self._absence_ms = absence_ms
         self._is_served = is_served
         self._skipped_ms = skipped_ms
@@ -76,7 +76,7 @@ class GroupTable:
         self.records[group.key] = group
         self._index.add(group.pattern, group.key)
         if group.successor:
-            self._succeeded[group.key] = None
+            self._with_successor[group.key] = None
         self.version += 1
         return True
 
@@ -88,14 +88,15 @@ class GroupTable:
         for key in removed:
             group = self.records.pop(key)
             self._index.discard(group.pattern, key)
-            self._succeeded.pop(key, None)
+            self._with_successor.pop(key, None)
         return removed
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
     def is_live(self, group: DurableGroup, now_ms: int) -> bool:
         """Whether a group gets events."""
-        is_recent = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms) <= self._absence_ms + SEEN_MS
+        unseen_ms = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms)
+        is_recent = unseen_ms <= self._absence_ms + SEEN_MS
         return not group.has_ended and (is_recent or self._is_served(group.key))
 
     def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
@@ -106,7 +107,9 @@ class GroupTable:
             group = self.records.get(key)
             if group is not None and group.state is GroupState.PRESUMED_REPLACED:
                 chosen[key] = GroupQueue(*key, unless_replaced_by=group.successor)
-            elif (successor := self.successor_of(key)) is not None:
+                continue
+            successor = self.successor_of(key)
+            if successor is not None:
                 # The old group gets the only copy, because that copy can follow to the successor later.
                 chosen[successor] = GroupQueue(*key)
             else:
@@ -155,7 +158,10 @@ class GroupTable:
         successor. The other has *split off*, and gets its events among those that the successor does not match.
         """
         group = self.records.get((target.pattern, target.name))
-        if group is None or group.state is not GroupState.REPLACED or not (chain := list(self.heirs(target))):
+        if group is None or group.state is not GroupState.REPLACED:
+            return []
+        chain = list(self.heirs(target))
+        if not chain:
             return []
         others = sorted((other.since_ms, other.pattern) for other in self._overlapping(group) if other.key not in chain)
         last_successor, _ = chain[-1]
@@ -167,8 +173,10 @@ class GroupTable:
             group = self.records.get(key)
             if group is None or not group.has_ended:
                 break
+            # A provisional copy is obsolete if the presumed successor has taken over, or has a copy of its own.
+            is_replaced_as_presumed = group.successor == target.unless_replaced_by
             has_own_copy = bool(topic) and matches(target.unless_replaced_by, topic)
-            if group.state is GroupState.DELETED or group.successor == target.unless_replaced_by or has_own_copy:
+            if group.state is GroupState.DELETED or is_replaced_as_presumed or has_own_copy:
                 return group.state
         return None
 
@@ -181,38 +189,45 @@ class GroupTable:
         """
         now_ms = own.changed_ms
         known = self.records.get(own.key)
-        if known is not None and not known.has_ended:
-            # A rolling deploy is rolled back if its new version is being replaced, or no worker runs that version.
-            is_rollback = known.state is GroupState.ROLLING and (
-                known.successor == former_pattern or not self._is_served((known.successor, known.queue))
-            )
-            if not is_rollback:
-                # The group continues, and at most its function's name changes. A loop that joins the group of a
-                # decorated subscriber leaves that name as it is.
-                is_guest = own.function.startswith(LOOP_PREFIX) and known.function[:1] not in ("", LOOP_PREFIX)
-                renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
-                return [changed(known, now_ms, function=own.function)] if renamed and not is_guest else []
+        if known is not None and not known.has_ended and not self._is_rollback(known, former_pattern):
+            # The group continues, and at most its function's name changes.
+            return [changed(known, now_ms, function=own.function)] if _is_renamed(known, own.function) else []
+
         # The group is new, or begins again. Find the groups that it replaces, by the two cases in the class docstring.
         overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
-        versions = [
-            replace(old, function=own.function)  # ``confirm`` recognizes versions by their function.
-            for old in overlapping
-            if (own.function and old.function == own.function) or former_pattern in (old.pattern, old.successor)
-        ]
+        versions = []
+        for old in overlapping:
+            has_same_function = own.function and old.function == own.function
+            is_named_by_supervisor = former_pattern in (old.pattern, old.successor)
+            if has_same_function or is_named_by_supervisor:
+                # ``confirm`` recognizes versions by their function.
+                versions.append(replace(old, function=own.function))
         changes = []
         for old in versions:
             state = GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED
             changes.append(changed(old, now_ms, state=state))
         if not versions:
-            # A function's name begins with its module, or with the command of a loop.
-            program, _, _ = own.function.partition(":")
-            for old in overlapping:
-                is_same_program = old.machine == own.machine and old.function.startswith(f"{program}:")
-                if is_same_program and not self._is_served(old.key):
-                    changes.append(changed(old, now_ms, state=GroupState.PRESUMED_REPLACED))
+            abandoned = self._abandoned_by_program(own, overlapping)
+            changes = [changed(old, now_ms, state=GroupState.PRESUMED_REPLACED) for old in abandoned]
+
         since_ms = min(group.since_ms for group in (own, *versions))
-        own = replace(own, changed_ms=max(now_ms, _after(known)), since_ms=since_ms)
+        own = replace(own, changed_ms=max(now_ms, _next_changed_ms(known)), since_ms=since_ms)
         return [own, *(replace(old, successor=own.pattern) for old in changes)]
+
+    def _is_rollback(self, group: DurableGroup, former_pattern: str | None) -> bool:
+        """Whether a new member of an old group undoes a deploy: the new version is being replaced, or runs nowhere."""
+        if group.state is not GroupState.ROLLING:
+            return False
+        return group.successor == former_pattern or not self._is_served((group.successor, group.queue))
+
+    def _abandoned_by_program(self, own: DurableGroup, candidates: list[DurableGroup]) -> Iterator[DurableGroup]:
+        """Yield the candidates that belong to the same program and machine as ``own``, and have no member."""
+        # A function's name begins with its module, or with the command of a loop.
+        program, _, _ = own.function.partition(":")
+        for old in candidates:
+            is_same_program = old.machine == own.machine and old.function.startswith(f"{program}:")
+            if is_same_program and not self._is_served(old.key):
+                yield old
 
     def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
         for other in self.records.values():
@@ -233,19 +248,31 @@ class GroupTable:
             if successor is not None and group.function and successor.function == group.function:
                 return [changed(group, now_ms, state=GroupState.ROLLING)]
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
-        seen = replace(group, seen_ms=max(now_ms, min(group.seen_ms + 1, MAX_NUMBER)), is_revision_8=True)
-        return [seen] if now_ms - group.seen_ms >= SEEN_MS or not group.is_revision_8 else []
+
+        # A record from an earlier version is refreshed at once, to show that a current member serves the group.
+        if now_ms - group.seen_ms < SEEN_MS and group.is_revision_8:
+            return []
+        next_seen_ms = min(group.seen_ms + 1, MAX_NUMBER)
+        return [replace(group, seen_ms=max(now_ms, next_seen_ms), is_revision_8=True)]
 
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
-        groups = (self.records[key] for key in self._succeeded)
+        groups = (self.records[key] for key in self._with_successor)
         return [group for group in groups if (group.successor, group.queue) in keys]
+
+
+def _is_renamed(group: DurableGroup, function: str) -> bool:
+    """Whether a group takes the name of a new member's function. A loop never renames a decorated subscriber."""
+    is_decorated = group.function and not group.function.startswith(LOOP_PREFIX)
+    if is_decorated and function.startswith(LOOP_PREFIX):
+        return False
+    return function not in ("", group.function) and group.state is GroupState.ACTIVE
 
 
 def changed(group: DurableGroup, now_ms: int, **changes: object) -> DurableGroup:
     """The next version of a record. It is greater than ``group`` even if this machine's clock is behind."""
-    return replace(group, changed_ms=max(now_ms, _after(group)), **changes)
+    return replace(group, changed_ms=max(now_ms, _next_changed_ms(group)), **changes)
 
 
-def _after(group: DurableGroup | None) -> int:
+def _next_changed_ms(group: DurableGroup | None) -> int:
     return 0 if group is None else min(group.changed_ms + 1, MAX_NUMBER)

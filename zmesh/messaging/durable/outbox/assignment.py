@@ -24,8 +24,8 @@ from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.work_queue import Reachability
-from zmesh.messaging.protocol.frames import GroupState
 from zmesh.messaging.runtime import NodeRuntime
 
 # A hand-over waits this long for the acknowledgements of messages that were sent directly.
@@ -39,6 +39,16 @@ class SpanWriter(Protocol):
     def submit_complete(self, span: SubmittedSpan) -> asyncio.Future[Receipt]: ...
     def store(self, *, may_wait: bool = True) -> None: ...
     def number(self, stored: StoredSpan) -> str: ...
+
+
+def _copy_for_queue(held: StoredSpan, payloads: list[bytes], target: str) -> StoredSpan:
+    """Copy events that were held for unknown groups (``groups/held.py``), for the backlog of the queue ``target``."""
+    copy = held.part(held.first, held.last, payloads)
+    copy.to_agent = address_of(target)
+    copy.target = target
+    # Each group's copy has an id of its own, which is the same if a crash makes this run again.
+    copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
+    return copy
 
 
 class Assigner:
@@ -72,10 +82,11 @@ class Assigner:
         self.backlogs = QueueBacklogs(spans, shipper, locator)
         self.is_closed = False
         # ``holding`` and ``paused`` take this lock. No work is assigned while it is locked.
-        self._removal = asyncio.Lock()
-        self._ack_arrived = asyncio.Event()
+        self._pause_lock = asyncio.Lock()
+        # This is set whenever an ack arrives, and when the task of ``_assign`` ends.
+        self._progress_made = asyncio.Event()
         self._is_assigning = False  # The task of ``_assign`` is running.
-        self._is_assignment_due = False
+        self._is_assignment_due = False  # That task must run one more step.
         # If true, ``_assign`` must look at all backlogs, and not only at those that had heirs.
         self._has_mesh_changed = False
 
@@ -86,7 +97,7 @@ class Assigner:
     def ack_arrived(self) -> None:
         if self._backlog.awaited:
             self.assign_soon()
-        self._ack_arrived.set()
+        self._progress_made.set()
 
     def is_away(self, agent_id: int) -> bool:
         """Whether an agent is not known to be present, for any reason."""
@@ -96,13 +107,13 @@ class Assigner:
         """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
         self._backlog.is_draining = True
         self.assign_soon()
-        while self._is_assigning or any(
-            not (self.is_away(agent_id) or self._machine.is_all_acked(agent_id))
-            for agent_id, _, target in self._backlog.spans
-            if is_queue(target)
-        ):
-            self._ack_arrived.clear()
-            await self._ack_arrived.wait()
+        while self._is_assigning or self._awaits_ack_of_queue_member():
+            self._progress_made.clear()
+            await self._progress_made.wait()
+
+    def _awaits_ack_of_queue_member(self) -> bool:
+        members = (agent_id for agent_id, _, target in self._backlog.spans if is_queue(target))
+        return any(not self.is_away(member) and not self._machine.is_all_acked(member) for member in members)
 
     def assign_soon(self) -> None:
         self._is_assignment_due = True
@@ -113,7 +124,7 @@ class Assigner:
     async def _assign(self) -> None:
         """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
         try:
-            while self._is_assignment_due and not (self.is_closed or self._removal.locked()):
+            while self._is_assignment_due and not (self.is_closed or self._pause_lock.locked()):
                 self._backlog.awaited.clear()
                 count = len(self._spans.stored)
                 plan = self._work.plan_for_lost_agents()
@@ -123,6 +134,7 @@ class Assigner:
                     await self.store_again(plan)
                     if any(span not in self._spans.stored for span, _ in plan.moves):
                         self._is_assignment_due = True
+
                 everywhere = self._has_mesh_changed
                 self._has_mesh_changed = False
                 for backlog in self.backlogs.find_heirs(everywhere=everywhere):
@@ -134,21 +146,24 @@ class Assigner:
                 await asyncio.sleep(0)
         finally:
             self._is_assigning = False
-            self._ack_arrived.set()
+            self._progress_made.set()
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
         """Assign the next rows of a backlog to its heirs, or drop a page if its group has ended."""
-        progress = backlog.progress
+        progress_before = backlog.progress
         if backlog.ending is not None:
-            await self.backlogs.drop(backlog, await self.backlogs.heads(backlog, 0, PAGE_ROWS), backlog.ending)
+            page = await self.backlogs.heads(backlog, after=0, limit=PAGE_ROWS)
+            await self.backlogs.drop(backlog, page, backlog.ending)
         if not backlog.ending:
             for heir in backlog.heirs:
-                if moves := await self.backlogs.choose(backlog, heir):
+                moves = await self.backlogs.choose(backlog, heir)
+                if moves:
                     await self._move(backlog, moves)
-        if backlog.count and (backlog.ending or backlog.progress != progress):
+
+        if backlog.count and (backlog.ending or backlog.progress != progress_before):
             self._writer.store()
             await self.backlogs.find_oldest(backlog)
-        self._is_assignment_due = self._is_assignment_due or backlog.progress != progress
+        self._is_assignment_due = self._is_assignment_due or backlog.progress != progress_before
 
     async def _move(self, backlog: QueueBacklog, moves: list[tuple[StoredSpan, StoredSpan]]) -> None:
         """Replace rows of a backlog by their copies for members in one transaction, and ship those."""
@@ -163,6 +178,7 @@ class Assigner:
                     self._shipper.receipts.forget(sent_span(stored))
                     self.backlogs.remove(backlog, stored)
                 self._shipper.locate_new(copy.to_agent for copy in copies)
+                # The machine takes (span, size in bytes, expiry time or None).
                 new = [(sent_span(copy), copy.payload_bytes, None) for copy in copies]
                 self._shipper.apply(self._machine.append(self._runtime.clock(), new), sends_now=True)
             done(None, error)
@@ -201,7 +217,8 @@ class Assigner:
 
     async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
         """Store the held events for the queues that ``targets_of`` names, and delete them. Raises ``JournalError``."""
-        for backlog in [each for (address, _), each in self.backlogs.all.items() if address == HELD]:
+        held_backlogs = [backlog for backlog in self.backlogs.all.values() if backlog.address == HELD]
+        for backlog in held_backlogs:
             while rows := await self.backlogs.heads(backlog, 0, MOVED_AT_ONCE):
                 payloads = await read_payloads(self._table, [stored.row for stored in rows])
                 commits = []
@@ -209,11 +226,7 @@ class Assigner:
                     if stored.row not in payloads:
                         continue
                     for target in targets_of(stored):
-                        copy = stored.part(stored.first, stored.last, payloads[stored.row])
-                        copy.to_agent = address_of(target)
-                        copy.target = target
-                        # Each group's copy has an id of its own, which is the same if a crash makes this run again.
-                        copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
+                        copy = _copy_for_queue(stored, payloads[stored.row], target)
                         commits.append(self._writer.submit_whole(copy))
                 await asyncio.gather(*commits)
                 await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
@@ -230,21 +243,20 @@ class Assigner:
         With ``deletes``, the rows are deleted after the block, unless it raises. Rows that are being delivered to a
         present agent are then left out.
         """
-        async with self._removal:
+        async with self._pause_lock:
             try:
                 await read_payloads(self._table, [])  # After this barrier, every message with a number is committed.
                 await self._wait_for_present_agents()
-                spans = [
-                    span
-                    for span, stored in self._spans.stored.items()
-                    if (not deletes or self._gets_nothing(span.to_agent)) and is_wanted(stored)
-                ]
-                waiting = [
-                    (backlog, row)
-                    for backlog in list(self.backlogs.all.values())
-                    async for row in self.backlogs.rows(backlog)
-                    if is_wanted(row)
-                ]
+                spans = []
+                for span, stored in self._spans.stored.items():
+                    must_stay = deletes and not self._is_delivery_stopped(span.to_agent)
+                    if not must_stay and is_wanted(stored):
+                        spans.append(span)
+                waiting: list[tuple[QueueBacklog, StoredSpan]] = []
+                for backlog in list(self.backlogs.all.values()):
+                    waiting += [(backlog, row) async for row in self.backlogs.rows(backlog) if is_wanted(row)]
+
+                # Some spans may have ended while the backlogs were read.
                 remaining = [self._spans.stored[span] for span in spans if span in self._spans.stored]
                 yield remaining + [row for _, row in waiting]
                 if deletes:
@@ -257,12 +269,12 @@ class Assigner:
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[list[StoredSpan]]:
         """Suspend assignments during the block. Yields the unacknowledged spans that may still reach their agents."""
-        async with self._removal:
+        async with self._pause_lock:
             try:
                 await self._wait_for_assignments()
                 await self._wait_for_present_agents()
                 unacked = (span for span in self._spans.stored if span not in self._backlog.assigned)
-                yield [self._spans.stored[span] for span in unacked if not self._gets_nothing(span.to_agent)]
+                yield [self._spans.stored[span] for span in unacked if not self._is_delivery_stopped(span.to_agent)]
             finally:
                 self._runtime.loop.call_soon(self.assign_soon)
 
@@ -270,18 +282,19 @@ class Assigner:
         """Wait for the messages in transit, which must arrive before later ones that take another path."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
-                while not all(
-                    self._gets_nothing(one) or self._machine.is_all_acked(one) for one in self._machine.agents
-                ):
-                    self._ack_arrived.clear()
-                    await self._ack_arrived.wait()
+                while any(map(self._has_messages_in_transit, self._machine.agents)):
+                    self._progress_made.clear()
+                    await self._progress_made.wait()
         await self._wait_for_assignments()
 
     async def _wait_for_assignments(self) -> None:
         while self._is_assigning:
-            self._ack_arrived.clear()
-            await self._ack_arrived.wait()
+            self._progress_made.clear()
+            await self._progress_made.wait()
 
-    def _gets_nothing(self, agent_id: int) -> bool:
+    def _has_messages_in_transit(self, agent_id: int) -> bool:
+        return not self._is_delivery_stopped(agent_id) and not self._machine.is_all_acked(agent_id)
+
+    def _is_delivery_stopped(self, agent_id: int) -> bool:
         """Whether nothing is being delivered to an agent, because it is absent or its node's batches are withheld."""
         return self.is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.withheld

@@ -2,6 +2,12 @@
 
 A *span* is a run of consecutive messages to one agent, which share a row of the journal. A *batch* is the spans that
 are sent to a node together.
+
+Most messages are deleted when the receiving node acknowledges them. Two kinds stay in the outbox until they have
+*ended* (are handled, expired or dead letters), and are meanwhile *assigned* to that node:
+
+- A *work item* has a target, such as a queue group, and goes to another agent if the first is lost.
+- A *kept* message is for an ephemeral machine, which may vanish with its disk.
 """
 
 from __future__ import annotations
@@ -24,6 +30,7 @@ from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.codec import (
     MAX_TARGET_CHARS,
     DurableBatch,
@@ -41,7 +48,7 @@ from zmesh.messaging.protocol.durable.effects import (
 )
 from zmesh.messaging.protocol.durable.sender import DurableSender
 from zmesh.messaging.protocol.durable.work_queue import WorkBacklog
-from zmesh.messaging.protocol.frames import GroupState, Kind
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -57,9 +64,11 @@ class DurableBatchQueue:
         self.waiting: deque[SendDurableBatch] = deque()
         # This batch is already encoded, and is sent before those in ``waiting``.
         self.unsent: tuple[Route, bytes] | None = None
-        # The last batch was sent over this link, whose ``times_forgotten`` had the following value then.
+        # The last batch was sent over this link.
         self.link: Outbox | None = None
+        # A link counts how often its peer has given up the session. This was the count when the last batch was sent.
         self.times_forgotten = 0
+        # A callback or a task is sending this queue's batches, or is about to.
         self.is_busy = False
 
     @property
@@ -104,12 +113,15 @@ class Shipper:
         self._queues: dict[str, DurableBatchQueue] = {}
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
+
+        # The next four fields serve only receivers before version 0.8 (see ``RECALL_S``).
         # This is set once the outbox has had a span that another node originally sent.
-        self._has_others_work = False
+        self._has_forwarded_spans = False
         self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed without a recall.
-        self.recalled_at = 0.0
+        self.recalled_at = 0.0  # The latest recall happened at this time.
         # Batches are withheld only once for each (original sender's node, receiving agent).
-        self._waited_for: set[tuple[str, int]] = set()
+        self._already_withheld: set[tuple[str, int]] = set()
+
         self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
 
     # -- spans ---------------------------------------------------------------------------------------------------------
@@ -118,7 +130,7 @@ class Shipper:
         """Track a committed span. It is sent once the caller has given it to the machine."""
         span = self._spans.add(stored)
         if stored.origin:
-            self._has_others_work = True
+            self._has_forwarded_spans = True
         if stored.target:
             self.backlog.add(span, stored.target)
         return span
@@ -132,8 +144,9 @@ class Shipper:
 
     def oldest(self, to_agent: int, priority: int) -> int:
         """The lowest number of a sequence that is stored here; 0 if there is none."""
-        if first := self.backlog.assigned.first_stored(to_agent, priority):
-            return first
+        first_assigned = self.backlog.assigned.first_stored(to_agent, priority)
+        if first_assigned:
+            return first_assigned
         return next((span.first for span in self.machine.spans_of(to_agent, priority)), 0)
 
     # -- where agents are ----------------------------------------------------------------------------------------------
@@ -141,7 +154,9 @@ class Shipper:
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
-        self._waited_for = {(node, agent) for node, agent in sorted(self._waited_for) if self._locator.is_up(node)}
+        self._already_withheld = {
+            (node, agent) for node, agent in sorted(self._already_withheld) if self._locator.is_up(node)
+        }
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
@@ -187,23 +202,27 @@ class Shipper:
         ready = {}
         for effect in effects:
             if not isinstance(effect, SendDurableBatch):
-                self._forget(effect, assignee)
-            elif (queue := self._enqueue(effect)) is not None:
-                ready[effect.node_id] = queue
+                self._remove_messages(effect, assignee)
+                continue
+            idle_queue = self._enqueue(effect)
+            if idle_queue is not None:
+                ready[effect.node_id] = idle_queue
         for node_id, queue in ready.items():
             if sends_now:
                 self._send_ready(node_id, queue)
             else:
                 self._runtime.loop.call_soon(self._send_ready, node_id, queue)
 
-    def _forget(self, effect: ForgetMessages, assignee: str) -> None:
+    def _remove_messages(self, effect: ForgetMessages, assignee: str) -> None:
         """Remove messages that the receiving node has acknowledged, or that have expired."""
         is_acked = effect.cause is RemovalCause.ACKED
         is_kept = self._locator.keeps_copies(self._runtime.node_id, assignee)
         for span in effect.spans:
-            if is_acked and assignee and (is_kept or self._spans.stored[span].target):
-                self.assign(span, assignee)
-                continue
+            if is_acked and assignee:
+                stays_until_ended = is_kept or self._spans.stored[span].target
+                if stays_until_ended:
+                    self.assign(span, assignee)
+                    continue
             stored = self.remove(span)
             if is_acked:
                 self._spans.delete_acked(stored)
@@ -231,16 +250,21 @@ class Shipper:
 
     def lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a span will not be handled, except for those that have already ended."""
+
+        def has_ended(number: int) -> bool:
+            return stored.attempts.get(number) == ENDED
+
         ids = stored.ids()
-        for has_ended, run in groupby(range(len(ids)), lambda at: stored.attempts.get(span.first + at) == ENDED):
-            if has_ended:
+        for is_ended_run, run in groupby(range(span.first, span.first + len(ids)), has_ended):
+            if is_ended_run:
                 continue
-            offsets = list(run)
-            for at in offsets:
+            numbers = list(run)
+            for number in numbers:
+                index = number - span.first
                 self._runtime.losses.record_durable(
-                    cause, ids[at], from_agent=stored.senders[at], to_agent=stored.to_agent, detail=detail
+                    cause, ids[index], from_agent=stored.senders[index], to_agent=stored.to_agent, detail=detail
                 )
-            lost = span._replace(first=span.first + offsets[0], last=span.first + offsets[-1])
+            lost = span._replace(first=numbers[0], last=numbers[-1])
             self.receipts.ended(lost, outcome, detail)
 
     def lose_damaged(self, span: SentSpan, stored: StoredSpan) -> None:
@@ -258,8 +282,10 @@ class Shipper:
 
     def _enqueue(self, effect: SendDurableBatch) -> DurableBatchQueue | None:
         """Queue a batch. Returns the node's queue if it was idle, in which case ``_send_ready`` must be called."""
-        if self._has_others_work and self._withholds(effect):
-            return None
+        if self._has_forwarded_spans:
+            self._withhold_if_needed(effect)
+            if effect.node_id in self.withheld:
+                return None
         queue = self._queues.get(effect.node_id)
         if queue is None:
             queue = self._queues[effect.node_id] = DurableBatchQueue()
@@ -269,21 +295,24 @@ class Shipper:
         queue.is_busy = True
         return queue
 
-    def _withholds(self, effect: SendDurableBatch) -> bool:
-        """Whether to hold back a batch for a node of an earlier version.
+    def _withhold_if_needed(self, effect: SendDurableBatch) -> None:
+        """Begin to withhold a node's batches if it runs an earlier version, and this batch has forwarded messages.
 
         That node would take this one for the sender of forwarded messages, so their real sender gets time to recall
         them.
         """
         node_id = effect.node_id
-        if node_id not in self.withheld and not self._locator.supports_proofs(node_id):
-            forwarded = filter(has_proof, filter(None, map(self._spans.stored.get, effect.spans)))
-            pairs = {(each.origin, each.to_agent) for each in forwarded if self._locator.is_up(each.origin)}
-            if not pairs <= self._waited_for:
-                self._waited_for |= pairs
-                self.withheld.add(node_id)
-                self._runtime.tasks.spawn(self._resume_later(node_id))
-        return node_id in self.withheld
+        if node_id in self.withheld or self._locator.supports_proofs(node_id):
+            return
+        recallable: set[tuple[str, int]] = set()
+        for span in effect.spans:
+            stored = self._spans.stored.get(span)
+            if stored is not None and has_proof(stored) and self._locator.is_up(stored.origin):
+                recallable.add((stored.origin, stored.to_agent))
+        if not recallable.issubset(self._already_withheld):
+            self._already_withheld |= recallable
+            self.withheld.add(node_id)
+            self._runtime.tasks.spawn(self._resume_later(node_id))
 
     async def _resume_later(self, node_id: str) -> None:
         """Send the withheld batches once ``RECALL_S`` has passed without a recall."""
@@ -292,6 +321,7 @@ class Shipper:
             recalled_at = self.recalled_at
             await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
         self.withheld.remove(node_id)
+        # The withheld batches were discarded. Reporting the link as lost makes the machine produce them again.
         self._link_lost(node_id, self._queues.get(node_id) or DurableBatchQueue())
 
     def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
@@ -307,9 +337,10 @@ class Shipper:
             queue.unsent = unsent
             queue.is_busy = bool(queue.waiting or unsent)
             if queue.is_busy:
-                self._runtime.tasks.supervise("sending durable messages", partial(self._send_rest, node_id, queue))
+                self._runtime.tasks.supervise("sending durable messages", partial(self._send_in_task, node_id, queue))
 
-    async def _send_rest(self, node_id: str, queue: DurableBatchQueue) -> None:
+    async def _send_in_task(self, node_id: str, queue: DurableBatchQueue) -> None:
+        """Send a node's remaining batches in order, waiting for the journal and the link as necessary."""
         while queue.waiting or queue.unsent:
             if queue.unsent is not None:
                 route, payload = queue.unsent
@@ -333,14 +364,18 @@ class Shipper:
             self._loopback(batch)
             return None
         link = self._link_to(node_id)
-        if queue.is_lost or (queue.link is not None and queue.link is not link):
+        has_link_changed = queue.link is not None and queue.link is not link
+        if queue.is_lost or has_link_changed:
             self._link_lost(node_id, queue)  # This resends everything from the old link, and this batch.
             return None
         queue.link = link
         queue.times_forgotten = link.times_forgotten
+
+        # A batch passes between nodes, not agents, so the route's other fields are unused.
         route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
         payload = encode_durable(batch if self._locator.supports_spans(node_id) else as_records(batch))
-        if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
+        is_link_ready = link.budget > 0 and link.closed is None
+        if len(payload) > INLINE_BYTES or not is_link_ready:
             return route, payload
         link.append(route, payload)
         if not queue.waiting:
@@ -366,7 +401,7 @@ class Shipper:
         """Build a batch for the wire. Returns None if all its messages have been acknowledged or have expired."""
         spans: list[DurableSpan] = []
         options: list[DurableBatchOptions] = []
-        in_force = None  # Options are added only when they differ from the previous options.
+        previous_key = None
         for span, after in zip(effect.spans, effect.afters, strict=True):
             stored = self._spans.stored.get(span)
             if stored is None:
@@ -375,19 +410,25 @@ class Shipper:
                 self._drop_damaged(span, after, stored)
                 continue
             self.receipts.sent(span)
+
             # ``after`` names the preceding message. Skip over damaged spans, or the receiver would see a gap.
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
             parts = _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,)
             for part in parts:
+                # An entry of ``options`` applies to all following spans, so add one only when something changes.
                 target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
-                of_work = target, part.earlier_attempts, part.is_poison_candidate, part.origin
-                needed = span.to_agent, span.priority, part.producer_id, of_work, part.encoding
-                if in_force != needed:
-                    in_force = needed
+                option_values = target, part.earlier_attempts, part.is_poison_candidate, part.origin, part.encoding
+                options_key = span.to_agent, span.priority, part.producer_id, option_values
+                if options_key != previous_key:
+                    previous_key = options_key
                     oldest = self.oldest(span.to_agent, span.priority)
-                    options.append(DurableBatchOptions(len(spans), part.producer_id, oldest, *of_work, part.encoding))
+                    options.append(DurableBatchOptions(len(spans), part.producer_id, oldest, *option_values))
+
+                start = part.first - span.first
+                end = part.last - span.first + 1
+                is_reassignable = bool(part.target)
                 spans.append(
                     DurableSpan(
                         span.to_agent,
@@ -399,9 +440,9 @@ class Shipper:
                         part.timestamp_ms,
                         ttl_ms,
                         part.message_id,
-                        payloads[span][part.first - span.first : 1 + part.last - span.first],
+                        payloads[span][start:end],
                         part.group,
-                        bool(part.target),
+                        is_reassignable,
                         part.trace,
                     )
                 )
@@ -432,6 +473,7 @@ def _parts_to_resend(stored: StoredSpan, payloads: list[bytes]) -> Iterator[Stor
             yield stored.part(first, number - 1, payloads)
         if attempts != ENDED or number == stored.last:
             part = stored.part(number, number, payloads)
+            # ``ENDED`` is negative, and is sent as no attempts.
             part.earlier_attempts = max(0, attempts)
             yield part
         first = number + 1

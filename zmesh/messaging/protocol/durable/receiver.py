@@ -2,6 +2,15 @@
 
 It works on *spans*: ranges of consecutive messages that share a row of the journal. A span is *out* while a handler
 has it. A message has *ended* once it needs no further delivery.
+
+A span passes through these steps:
+
+1. ``first_new`` accepts it, and the driver commits it to the journal.
+2. ``stored`` queues it behind the earlier spans of its sequence.
+3. ``settle`` returns a ``DeliverSpan`` effect once the agent has a free concurrency slot.
+4. The driver reports ``handled``, which deletes it, or ``failed``, which leads to a retry or a dead letter.
+
+A sender may reassign waiting messages to another agent. They are then *cut* from their sequence.
 """
 
 from __future__ import annotations
@@ -32,6 +41,7 @@ from zmesh.messaging.protocol.durable.effects import (
 if TYPE_CHECKING:
     import random
 
+# This is higher than any message number in practice, and so means "no limit".
 ANY_NUMBER: Final = 1 << 62
 
 
@@ -48,7 +58,7 @@ class PendingSpan:
         # If true, these messages may have crashed a process that was handling them.
         self.is_poison_candidate = not may_begin
         self.is_out = False
-        self.is_gone = False
+        self.is_gone = False  # The span has ended. It may stay in its queue until it reaches the front.
 
 
 class InboundSequence:
@@ -135,7 +145,7 @@ class ReceivingAgent:
         queue = self._by_priority.get(priority)
         if queue is None:
             queue = self._by_priority[priority] = OrderedDict()
-            self._queues = [self._by_priority[each] for each in sorted(self._by_priority, reverse=True)]
+            self._queues = [self._by_priority[level] for level in sorted(self._by_priority, reverse=True)]
         return queue
 
     def has_messages(self) -> bool:
@@ -202,12 +212,12 @@ class DurableReceiver:
         self._attempts = attempts
         self.sequences: dict[SequenceKey, InboundSequence] = {}
         # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
-        self._lasts: MutableMapping[tuple[bytes, int, int], int] = {}
+        self._last_numbers: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         # This heap has (time, serial number, action, argument) entries. ``settle`` calls ``action(now, argument)``.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``settle`` checks each of them.
-        self._touched: dict[ReceivingAgent, None] = {}
+        self._agents_to_check: dict[ReceivingAgent, None] = {}
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
@@ -231,12 +241,12 @@ class DurableReceiver:
         One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
         those messages is recorded before the handler starts (see ``COUNTED_AT_START``).
         """
-        self._lasts = lasts
+        self._last_numbers = lasts
         effects: list[ReceiverEffect] = []
         # This counts the messages of each sequence restored so far.
-        before: dict[SequenceKey, int] = {}
+        restored_counts: dict[SequenceKey, int] = {}
         for span in spans:
-            sequence = self._inbound(span.sequence)
+            sequence = self._sequence_of(span.sequence)
             if span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
             # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
@@ -246,9 +256,9 @@ class DurableReceiver:
                 continue
             if 0 < span.attempts < self._attempts and not sequence.waiting:
                 self._retry_later(now, sequence, span.attempts)
-            count = before.get(span.sequence, 0)
-            before[span.sequence] = count + span.length
-            self._keep(sequence, PendingSpan(span, may_begin=count >= COUNTED_AT_START and not span.attempts))
+            count = restored_counts.get(span.sequence, 0)
+            restored_counts[span.sequence] = count + span.length
+            self._enqueue(sequence, PendingSpan(span, may_begin=count >= COUNTED_AT_START and not span.attempts))
         return self.settle(now, effects)
 
     def forget_idle(self) -> None:
@@ -259,7 +269,7 @@ class DurableReceiver:
             if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
                 busy[key] = sequence
             else:
-                self._lasts[key] = sequence.last
+                self._last_numbers[key] = sequence.last
                 sequence.queue.pop(sequence, None)
         self.sequences = busy
         used = {key.to_agent for key in busy}
@@ -268,7 +278,7 @@ class DurableReceiver:
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
-            self._keep(self._inbound(span.sequence), PendingSpan(span, may_begin=False))
+            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, may_begin=False))
         return self.settle(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
@@ -283,7 +293,7 @@ class DurableReceiver:
     def last(self, sequence: SequenceKey) -> int:
         """Return the sequence's highest committed message number."""
         state = self.sequences.get(sequence)
-        return state.last if state is not None else self._lasts.get(sequence, 0)
+        return state.last if state is not None else self._last_numbers.get(sequence, 0)
 
     def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         """Check the incoming messages ``first`` to ``last``, and return the number of the first new message.
@@ -293,9 +303,9 @@ class DurableReceiver:
 
         The driver commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
         """
-        state = self._inbound(sequence)
-        checked = state.accepted
-        if first > checked and after > checked:
+        state = self._sequence_of(sequence)
+        accepted = state.accepted
+        if first > accepted and after > accepted:
             self.gaps += 1
             # If ``first`` has not advanced since the last rejected span, the sender has started over without filling
             # the gap. The gap report was probably lost, so allow another report.
@@ -303,7 +313,7 @@ class DurableReceiver:
                 state.is_gap_reported = False
             state.gap_at = first
             return None
-        new = first if first > checked else min(checked, last) + 1
+        new = first if first > accepted else min(accepted, last) + 1
         self.duplicates += new - first
         if new <= last:
             state.accepted = last
@@ -326,7 +336,7 @@ class DurableReceiver:
                 acked[key] = None
         answers: list[AckStored | Gap] = [AckStored(key, self.last(key)) for key in acked]
         for key in gaps:
-            state = self._inbound(key)
+            state = self._sequence_of(key)
             if not state.is_gap_reported:
                 answers.append(Gap(key, state.last))
                 state.is_gap_reported = True
@@ -340,7 +350,7 @@ class DurableReceiver:
                 check(False, f"{span} was committed before earlier messages of its stream")
             state.in_flight.popleft()
             state.last = span.last
-            self._keep(state, PendingSpan(span, may_begin=not (span.attempts or span.is_poison_candidate)))
+            self._enqueue(state, PendingSpan(span, may_begin=not (span.attempts or span.is_poison_candidate)))
         return self.settle(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
@@ -358,7 +368,7 @@ class DurableReceiver:
             state.accepted = state.in_flight[-1] if state.in_flight else state.last
             state.is_gap_reported = True
             state.undone_at = state.last
-            self._at(now + UNDO_WAIT_S, self.ask_again, state)
+            self._schedule(now + UNDO_WAIT_S, self.ask_again, state)
 
     # -- handlers ------------------------------------------------------------------------------------------------------
 
@@ -369,7 +379,7 @@ class DurableReceiver:
         """
         found = self._agent(agent)
         found.slots = slots
-        self._touched[found] = None
+        self._agents_to_check[found] = None
         return self.settle(now, [])
 
     def handled(
@@ -389,24 +399,24 @@ class DurableReceiver:
         sequence, pending = self._delivered(span)
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
         if last == pending.span.last:
-            self._end(pending)
-            self._take_back(sequence)
+            self._mark_ended(pending)
+            self._end_delivery(sequence)
         else:
             pending.span = pending.span._replace(first=last + 1)
             pending.attempts = 1 if has_begun_next else 0
             if not has_begun_next:
-                self._take_back(sequence, pending)
+                self._end_delivery(sequence, pending)
                 if pending.span.expires_at is not None and pending.span.expires_at <= now:
                     effects += self._expire(now, (sequence, pending))
         if sequence.out is None:
-            effects += self._cut_rest(sequence)
+            effects += self._apply_postponed_cut(sequence)
         return self.settle(now, effects)
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
         sequence, pending = self._delivered(span)
-        self._end(pending)
-        self._take_back(sequence)
+        self._mark_ended(pending)
+        self._end_delivery(sequence)
         return self.settle(now, [])
 
     def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
@@ -417,23 +427,23 @@ class DurableReceiver:
         expires_at = pending.span.expires_at
         # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
         if first < last:
-            rest = PendingSpan(pending.span._replace(first=first + 1), may_begin=True)
+            remainder = PendingSpan(pending.span._replace(first=first + 1), may_begin=True)
             pending.span = pending.span._replace(last=first)
-            sequence.waiting.appendleft(rest)
-            self._watch(sequence, rest)
+            sequence.waiting.appendleft(remainder)
+            self._schedule_expiry(sequence, remainder)
         effects: list[ReceiverEffect] = []
         if pending.attempts >= self._attempts or error.startswith(UNDECODABLE):
             effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
         elif expires_at is not None and expires_at <= now:
             effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))
         if effects:
-            self._end(pending)
-            self._take_back(sequence)
+            self._mark_ended(pending)
+            self._end_delivery(sequence)
         else:
             pending.may_begin = pending.is_poison_candidate = False
-            self._take_back(sequence, pending)
+            self._end_delivery(sequence, pending)
             self._retry_later(now, sequence, pending.attempts)
-        effects += self._cut_rest(sequence)
+        effects += self._apply_postponed_cut(sequence)
         return self.settle(now, effects)
 
     # -- messages that their sender may have given to another agent ----------------------------------------------------
@@ -447,7 +457,7 @@ class DurableReceiver:
         if state is None or (state.head() is None and state.out is None):
             return False
         state.suspended_until = now + wait_s
-        self._at(state.suspended_until, self._end_suspension, state)
+        self._schedule(state.suspended_until, self._end_suspension, state)
         return True
 
     def keep_assigned(
@@ -473,7 +483,7 @@ class DurableReceiver:
         effects = self._cut(state, last, left, is_covered)
         if state.out is not None:
             # The messages in ``state.out`` cannot be deleted while the handler has them. Save the arguments, so that
-            # ``_cut_rest`` can repeat the deletion when the handler finishes.
+            # ``_apply_postponed_cut`` can repeat the deletion when the handler finishes.
             state.cut = last, left, is_covered
         state.suspended_until = None
         self.wake(state)
@@ -519,18 +529,18 @@ class DurableReceiver:
         if last < pending.span.first:
             pending.attempts -= 1
             pending.may_begin = not (pending.attempts or pending.is_poison_candidate)
-            self._take_back(sequence, pending)
+            self._end_delivery(sequence, pending)
         elif last < pending.span.last:
-            rest = PendingSpan(pending.span._replace(first=last + 1), may_begin=True)
+            remainder = PendingSpan(pending.span._replace(first=last + 1), may_begin=True)
             pending.span = pending.span._replace(last=last)
-            sequence.waiting.appendleft(rest)
-            self._watch(sequence, rest)
+            sequence.waiting.appendleft(remainder)
+            self._schedule_expiry(sequence, remainder)
 
     def give_away(
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
-        state = self._inbound(sequence)
+        state = self._sequence_of(sequence)
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
         self.wake(state)
@@ -543,7 +553,7 @@ class DurableReceiver:
     def is_served(self, agent_id: int) -> bool:
         return agent_id in self._agents and self._agents[agent_id].slots > 0
 
-    def _cut_rest(self, sequence: InboundSequence) -> list[ReceiverEffect]:
+    def _apply_postponed_cut(self, sequence: InboundSequence) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
         cut = sequence.cut
         sequence.cut = None
@@ -572,12 +582,12 @@ class DurableReceiver:
             if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
                 state.waiting.append(pending)
                 continue
-            self._end(pending)
+            self._mark_ended(pending)
             for begin, end, is_left in parts:
                 part = pending.span._replace(first=begin, last=end)
                 if is_left:
                     state.waiting.append(PendingSpan(part, may_begin=pending.may_begin))
-                    self._watch(state, state.waiting[-1])
+                    self._schedule_expiry(state, state.waiting[-1])
                 else:
                     effects.append(DeleteMessages((part,), RemovalCause.MOVED))
         if head is not None and head.is_gone:
@@ -610,7 +620,9 @@ class DurableReceiver:
         due_at, _, _, _ = self.timers[0]
         return due_at
 
-    def _at(self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object) -> None:
+    def _schedule(
+        self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object
+    ) -> None:
         """Schedule ``action(now, argument)``. If the heap has grown large, drop the expiry timers of ended spans."""
         self._serial += 1
         heappush(self.timers, (when, self._serial, action, argument))
@@ -618,7 +630,7 @@ class DurableReceiver:
             self.timers[:] = [
                 (due_at, serial, callback, subject)
                 for due_at, serial, callback, subject in self.timers
-                if not _is_over(subject)
+                if not _is_obsolete_expiry(subject)
             ]
             heapify(self.timers)
 
@@ -627,7 +639,7 @@ class DurableReceiver:
         if pending.is_gone or pending.is_out:
             # Messages that are being handled are checked for expiry when their handler finishes.
             return ()
-        self._end(pending)
+        self._mark_ended(pending)
         sequence.drop(pending)
         self.wake(sequence)
         return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
@@ -646,7 +658,7 @@ class DurableReceiver:
 
     def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
         sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
-        self._at(sequence.retry_at, self._retry, sequence)
+        self._schedule(sequence.retry_at, self._retry, sequence)
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
@@ -659,19 +671,20 @@ class DurableReceiver:
                 break
             heappop(timers)
             effects += action(now, argument)
-        for agent in self._touched:
+        for agent in self._agents_to_check:
             effects += self._deliver(now, agent)
-        self._touched.clear()
+        self._agents_to_check.clear()
         return tuple(effects)
 
     def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverSpan | MakeDeadLetter]:
+        """Start deliveries to an agent until its slots are full, or no sequence has a message ready."""
         while (sequence := agent.next()) is not None:
             pending = sequence.head()
             if pending is None or not self.can_deliver(sequence):
                 # ``wake`` queues the sequence again when it has a message that can be delivered.
                 continue
             if pending.attempts >= self._attempts:
-                self._end(sequence.waiting.popleft())
+                self._mark_ended(sequence.waiting.popleft())
                 self.wake(sequence)
                 yield MakeDeadLetter(pending.span, ended_text(pending.attempts, self._attempts), pending.attempts)
                 continue
@@ -697,13 +710,15 @@ class DurableReceiver:
         # ``has_last`` is true if another message in ``_candidates`` is on its last attempt. Checking the first entry is
         # enough, because a last attempt starts only while ``_candidates`` is empty.
         has_last = next(iter(self._candidates.values()), False)
-        if (is_last and self._candidates) or (has_last and (pending.attempts or now < self._isolated_until)):
+        would_not_be_alone = is_last and self._candidates
+        would_disturb_other = has_last and (pending.attempts or now < self._isolated_until)
+        if would_not_be_alone or would_disturb_other:
             self._blocked[sequence] = None
             return False
         self._candidates[sequence] = is_last
         if is_last:
             self._isolated_until = now + ISOLATION_S
-            self._at(self._isolated_until, self._wake_blocked, None)
+            self._schedule(self._isolated_until, self._wake_blocked, None)
         return True
 
     def _wake_blocked(self, _now: float = 0.0, _: None = None) -> Iterable[ReceiverEffect]:
@@ -716,7 +731,7 @@ class DurableReceiver:
     def can_deliver(self, sequence: InboundSequence) -> bool:
         return sequence.out is None and sequence.retry_at is None and sequence.suspended_until is None
 
-    def _inbound(self, key: SequenceKey) -> InboundSequence:
+    def _sequence_of(self, key: SequenceKey) -> InboundSequence:
         found = self.sequences.get(key)
         if found is None:
             found = self.sequences[key] = InboundSequence(key, self.last(key), self._agent(key.to_agent))
@@ -732,20 +747,20 @@ class DurableReceiver:
         """Record that the sequence may have a message for its agent."""
         if sequence.waiting:
             sequence.queue[sequence] = None
-        self._touched[sequence.agent] = None
+        self._agents_to_check[sequence.agent] = None
 
-    def _keep(self, sequence: InboundSequence, pending: PendingSpan) -> None:
+    def _enqueue(self, sequence: InboundSequence, pending: PendingSpan) -> None:
         sequence.waiting.append(pending)
-        self._watch(sequence, pending)
+        self._schedule_expiry(sequence, pending)
         self.wake(sequence)
 
-    def _watch(self, sequence: InboundSequence, pending: PendingSpan) -> None:
+    def _schedule_expiry(self, sequence: InboundSequence, pending: PendingSpan) -> None:
         """Start the expiry timer of a span, if the span has an expiry time."""
         if pending.span.expires_at is not None:
             self._expiring += 1
-            self._at(pending.span.expires_at, self._expire, (sequence, pending))
+            self._schedule(pending.span.expires_at, self._expire, (sequence, pending))
 
-    def _end(self, pending: PendingSpan) -> None:
+    def _mark_ended(self, pending: PendingSpan) -> None:
         pending.is_gone = True
         if pending.span.expires_at is not None:
             self._expiring -= 1
@@ -758,12 +773,13 @@ class DurableReceiver:
             raise InternalError(f"{span} was marked as finished, but was never delivered")
         return sequence, pending
 
-    def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
+    def _end_delivery(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
         """End a sequence's current delivery, and free the concurrency slot. If ``pending`` is given, requeue it."""
         if sequence.out is not None:
             sequence.out.is_out = False
             sequence.out = None
         sequence.agent.in_flight -= 1
+        # Blocked poison candidates may start once a last attempt has ended, or no other candidate is running.
         was_last = self._candidates.pop(sequence, None)
         if was_last is not None and (was_last or not self._candidates):
             self._wake_blocked()
@@ -772,7 +788,7 @@ class DurableReceiver:
         self.wake(sequence)
 
 
-def _is_over(argument: object) -> bool:
+def _is_obsolete_expiry(argument: object) -> bool:
     """Whether a timer's argument is that of ``_expire``, for a span that has ended."""
     if not isinstance(argument, tuple):
         return False

@@ -118,7 +118,7 @@ class OutboundSequence:
 class ReceivingNode:
     """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
-    __slots__ = ("_batches", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
+    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
 
     def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
         self._last_assigned = last_assigned
@@ -127,7 +127,7 @@ class ReceivingNode:
         self.out_bytes = 0
         # Each priority has a round-robin queue of the sequences that have messages to send.
         self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
-        self._batches = 0
+        self._batch_count = 0
 
     def enqueue(self, sequence: OutboundSequence) -> None:
         """Record that the sequence has messages for this node."""
@@ -141,28 +141,28 @@ class ReceivingNode:
         while any(self._queues.values()):
             spans: list[SentSpan] = []
             afters: list[int] = []
-            self._fill(spans, afters)
+            self._fill_batch(spans, afters)
             if not spans:
                 return
-            self._batches += 1
+            self._batch_count += 1
             yield SendDurableBatch(self.node_id, tuple(spans), tuple(afters))
 
-    def _order(self) -> list[int]:
+    def _priority_order(self) -> list[int]:
         """Return the priorities that have waiting messages, highest first.
 
         For every eighth batch, a lower priority moves to the front, which prevents starvation.
         """
         order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
-        if len(order) > 1 and self._batches % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
-            turn = self._batches // LOW_PRIORITY_EVERY
+        if len(order) > 1 and self._batch_count % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
+            turn = self._batch_count // LOW_PRIORITY_EVERY
             lower = order.pop(1 + turn % (len(order) - 1))
             order.insert(0, lower)
         return order
 
-    def _fill(self, spans: list[SentSpan], afters: list[int]) -> None:
+    def _fill_batch(self, spans: list[SentSpan], afters: list[int]) -> None:
         """Collect one batch in ``spans``. For each span, ``afters`` gets the number of the preceding message."""
-        left = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
-        for priority in self._order():
+        room_bytes = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
+        for priority in self._priority_order():
             queue = self._queues[priority]
             while queue:
                 sequence = next(iter(queue))
@@ -170,19 +170,20 @@ class ReceivingNode:
                     del queue[sequence]
                     continue
                 cost = sequence.waiting[0].cost
-                if cost > left:
+                if cost > room_bytes:
                     # The span does not fit, so it normally waits for a later batch. A span larger than ``BATCH_BYTES``
                     # would never fit, so it gets a batch of its own.
-                    if spans or (self.out_bytes and self.out_bytes + cost > WINDOW_BYTES):
+                    exceeds_window = self.out_bytes and self.out_bytes + cost > WINDOW_BYTES
+                    if spans or exceeds_window:
                         return
-                    left = cost
-                quantum = left if len(queue) == 1 else max(cost, min(left, QUANTUM_BYTES))
-                left -= self._take(sequence, quantum, spans, afters)
+                    room_bytes = cost
+                quantum = room_bytes if len(queue) == 1 else max(cost, min(room_bytes, QUANTUM_BYTES))
+                room_bytes -= self._take(sequence, quantum, spans, afters)
                 if sequence.waiting:
                     queue.move_to_end(sequence)
                 else:
                     del queue[sequence]
-                if left < RECORD_BYTES:
+                if room_bytes < RECORD_BYTES:
                     return
 
     def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
@@ -235,7 +236,7 @@ class DurableSender:
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
         self.stray_answers = 0
         self.sequences: dict[OutboxKey, OutboundSequence] = {}
-        self._of_agent: dict[int, list[OutboundSequence]] = {}
+        self._sequences_by_agent: dict[int, list[OutboundSequence]] = {}
         # This maps each agent to its node.
         self._locations: dict[int, str] = {}
         self._nodes: dict[str, ReceivingNode] = {}
@@ -274,7 +275,7 @@ class DurableSender:
             entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
             sequence.waiting.append(entry)
             if expires_at is not None:
-                self._watch(entry, expires_at)
+                self._schedule_expiry(entry, expires_at)
             touched[sequence] = None
         return self.advance(now, touched)
 
@@ -289,18 +290,18 @@ class DurableSender:
             self._locations.pop(agent, None)
         else:
             self._locations[agent] = node_id
-        return self.advance(now, self._of_agent.get(agent, ()))
+        return self.advance(now, self._sequences_by_agent.get(agent, ()))
 
     @property
     def agents(self) -> KeysView[int]:
         """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
-        return self._of_agent.keys()
+        return self._sequences_by_agent.keys()
 
     def forget_idle(self) -> None:
         """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
-        for agent, sequences in list(self._of_agent.items()):
+        for agent, sequences in list(self._sequences_by_agent.items()):
             if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
-                del self._of_agent[agent]
+                del self._sequences_by_agent[agent]
                 self._locations.pop(agent, None)
                 for sequence in sequences:
                     del self.sequences[agent, sequence.priority]
@@ -316,7 +317,7 @@ class DurableSender:
         spans: list[SentSpan] = []
         touched: list[OutboundSequence] = []
         for to_agent, priority, last in positions:
-            sequence = self._answered(node_id, to_agent, priority, last)
+            sequence = self._sequence_for_answer(node_id, to_agent, priority, last)
             if sequence is not None:
                 self._end_acknowledged(sequence, last, spans)
                 touched.append(sequence)
@@ -327,12 +328,12 @@ class DurableSender:
 
         Raises ``ProtocolViolation`` if message ``last`` has not been sent yet.
         """
-        sequence = self._answered(node_id, to_agent, priority, last)
+        sequence = self._sequence_for_answer(node_id, to_agent, priority, last)
         if sequence is None:
             return ()
         spans: list[SentSpan] = []
         self._end_acknowledged(sequence, last, spans)
-        expired = self._take_back(sequence, now)
+        expired = self._requeue_unacked(sequence, now)
         return (
             *_forget(spans, RemovalCause.ACKED),
             *_forget(expired, RemovalCause.EXPIRED),
@@ -347,28 +348,28 @@ class DurableSender:
         sequences = list(node.out)
         expired: list[SentSpan] = []
         for sequence in sequences:
-            expired += self._take_back(sequence, now)
+            expired += self._requeue_unacked(sequence, now)
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
 
     def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
         first_span, _, _ = spans[0]
         sequence = self._sequence(first_span.to_agent, first_span.priority)
-        expired = self._take_back(sequence, now)
+        expired = self._requeue_unacked(sequence, now)
         for span, size, expires_at in reversed(spans):
             entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
             sequence.waiting.appendleft(entry)
             sequence.newest = max(sequence.newest, span.last)
             sequence.max_sent = max(sequence.max_sent, span.last)
             if expires_at is not None:
-                self._watch(entry, expires_at)
+                self._schedule_expiry(entry, expires_at)
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
         """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
         sequence = self._sequence(to_agent, priority)
         sequence.is_paused = is_paused
-        return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+        return (*_forget(self._requeue_unacked(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
         """Yield the unacknowledged spans for an agent and priority, in order."""
@@ -393,7 +394,7 @@ class DurableSender:
             if entry is None:
                 continue
             queue.remove(entry)
-            self._end(entry)
+            self._mark_gone(entry)
             if queue is sequence.out and sequence.node is not None:
                 sequence.node.out_bytes -= entry.cost
                 if not queue:
@@ -419,7 +420,7 @@ class DurableSender:
 
     def is_all_acked(self, agent: int) -> bool:
         """Whether the agent's node has acknowledged all messages for the agent."""
-        return not any(sequence.out or sequence.has_waiting() for sequence in self._of_agent.get(agent, ()))
+        return not any(sequence.out or sequence.has_waiting() for sequence in self._sequences_by_agent.get(agent, ()))
 
     def is_unsent(self, span: SentSpan) -> bool:
         """Whether the span was never sent, so that no node can have stored it."""
@@ -442,10 +443,10 @@ class DurableSender:
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None:
             sequence = self.sequences[to_agent, priority] = OutboundSequence(to_agent, priority)
-            self._of_agent.setdefault(to_agent, []).append(sequence)
+            self._sequences_by_agent.setdefault(to_agent, []).append(sequence)
         return sequence
 
-    def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
+    def _sequence_for_answer(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
         """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
@@ -466,7 +467,7 @@ class DurableSender:
             entry = out.popleft()
             if node is not None:
                 node.out_bytes -= entry.cost
-            self._end(entry)
+            self._mark_gone(entry)
             spans.append(entry.span)
         if not out and node is not None:
             node.out.pop(sequence, None)
@@ -477,10 +478,10 @@ class DurableSender:
                 if entry.state is GONE:
                     sequence.gone -= 1
                     continue
-                self._end(entry)
+                self._mark_gone(entry)
                 spans.append(entry.span)
 
-    def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
+    def _requeue_unacked(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
         """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
         expired = []
         node = sequence.node
@@ -489,7 +490,7 @@ class DurableSender:
             if node is not None:
                 node.out_bytes -= entry.cost
             if entry.expires_at is not None and entry.expires_at <= now:
-                self._end(entry)
+                self._mark_gone(entry)
                 expired.append(entry.span)
             else:
                 entry.state = WAITING
@@ -512,7 +513,8 @@ class DurableSender:
                 nodes[sequence.node] = None
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
             # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
-            if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
+            has_moved = sequence.node is not None and sequence.node.node_id != location
+            if location is None or (has_moved and sequence.out):
                 sequence.next_node = None
                 continue
             node = self._nodes.get(location)
@@ -528,15 +530,17 @@ class DurableSender:
 
     # -- expiry --------------------------------------------------------------------------------------------------------
 
-    def _watch(self, entry: OutboxEntry, expires_at: float) -> None:
+    def _schedule_expiry(self, entry: OutboxEntry, expires_at: float) -> None:
         self._serial += 1
         self._expiring += 1
         heappush(self.expiries, (expires_at, self._serial, entry))
         if len(self.expiries) > 2 * self._expiring + SPARE:
-            self.expiries = [(at, serial, each) for at, serial, each in self.expiries if each.state is not GONE]
+            self.expiries = [
+                (due_at, serial, queued) for due_at, serial, queued in self.expiries if queued.state is not GONE
+            ]
             heapify(self.expiries)
 
-    def _end(self, entry: OutboxEntry) -> None:
+    def _mark_gone(self, entry: OutboxEntry) -> None:
         entry.state = GONE
         if entry.expires_at is not None:
             self._expiring -= 1
@@ -551,7 +555,7 @@ class DurableSender:
                 break
             heappop(expiries)
             if entry.state is WAITING:
-                self._end(entry)
+                self._mark_gone(entry)
                 self.sequences[entry.span.to_agent, entry.span.priority].drop(SPARE)
                 spans.append(entry.span)
         return _forget(spans, RemovalCause.EXPIRED)

@@ -82,7 +82,8 @@ class WorkBacklog:
             return ANY_NUMBER
         # The current period may have only just begun, so take the better of this period and the previous one.
         finished = max(self.finished[agent_id], self._finished_before[agent_id])
-        return min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH) - self.work_of(agent_id)
+        prefetch = min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH)
+        return prefetch - self.work_of(agent_id)
 
     def least_busy(self, members: Iterable[int]) -> int | None:
         """The member with the least work, among those that have room."""
@@ -128,12 +129,12 @@ class AssignedWork:
         if spans is None:
             return []
         self._ended[key] = max(last, self._ended.get(key, 0))
-        over = []
+        finished = []
         while spans and next(iter(spans)).last <= last:
             span, _ = spans.popitem(last=False)
-            over.append(span)
-        self._tidy(key)
-        return over
+            finished.append(span)
+        self._forget_if_empty(key)
+        return finished
 
     def beyond(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
         """The sequence's spans after ``last``, which the node had reported as stored, and now reports as missing."""
@@ -165,10 +166,10 @@ class AssignedWork:
     def remove(self, span: SentSpan) -> str:
         """Remove a span that another agent has taken over. Returns the node that still stores it."""
         node_id = self._stored[span.sequence].pop(span)
-        self._tidy(span.sequence)
+        self._forget_if_empty(span.sequence)
         return node_id
 
-    def _tidy(self, key: OutboxKey) -> None:
+    def _forget_if_empty(self, key: OutboxKey) -> None:
         if not self._stored[key]:
             del self._stored[key]
             self._ended.pop(key, None)

@@ -56,11 +56,11 @@ class Rings:
                 ring.sort()
         self._unplaced.clear()
         for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
-            at = bisect_left(ring, (position, name))
-            is_present = at < len(ring) and ring[at] == (position, name)
+            index = bisect_left(ring, (position, name))
+            is_present = index < len(ring) and ring[index] == (position, name)
             own_entries = 1 if is_present else 0
             others = len(ring) - own_entries
-            for start, direction in ((at + own_entries, 1), (at - 1, -1)):
+            for start, direction in ((index + own_entries, 1), (index - 1, -1)):
                 entries = (ring[(start + direction * step) % len(ring)] for step in range(min(steps, others)))
                 yield (member for _, member in entries)
 

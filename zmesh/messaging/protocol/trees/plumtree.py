@@ -466,7 +466,8 @@ class TreeRepair:
     def shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
         """Consider a neighbour with the same position. If it is much nearer to the origin, it becomes the parent."""
         parent = tree.parent
-        if parent is not None and parent != neighbour and hops + 1 + self._settings.shortcut_hops <= tree.hops:
+        saved_hops = tree.hops - (hops + 1)
+        if parent is not None and parent != neighbour and saved_hops >= self._settings.shortcut_hops:
             self.prune(tree, parent)
             self.graft(now, tree, neighbour)
             tree.parent = neighbour
@@ -740,6 +741,7 @@ class Plumtree:
         return self.neighbours.take_effects()
 
     def _receive_gossip(self, now: float, sender: str, gossip: Gossip) -> None:
+        """Handle a pushed frame: prune the sender of a duplicate, repair a gap, or deliver and forward the frame."""
         frame = gossip.frame
         hops = min(gossip.hops, MAX_HOPS)
         tree = self._tree_for(frame.origin, frame.incarnation, sender)
@@ -783,6 +785,7 @@ class Plumtree:
             tree.children.pop(sender, None)
 
     def _receive_graft(self, _now: float, sender: str, graft: Graft) -> None:
+        """Make the sender a child, and send it the frames that it lacks. Answer ``Gone`` if they are not held."""
         tree = self.trees.known(graft.origin, graft.incarnation)
         if tree is None or not self.neighbours.is_open(sender):
             return
@@ -809,6 +812,7 @@ class Plumtree:
     # -- positions -----------------------------------------------------------------------------------------------------
 
     def _receive_positions(self, now: float, sender: str, positions: Positions) -> None:
+        """Record a neighbour's positions, and answer a greeting with the positions that the neighbour lacks."""
         kind = positions.kind
         is_hello = kind in (PositionsKind.HELLO, PositionsKind.STRANGER)
         # A node that greets has forgotten this node, so it is no longer a parent or a child.
@@ -839,6 +843,7 @@ class Plumtree:
                 self._announcer.schedule(now, begun)
 
     def _take_position(self, now: float, sender: str, entry: OriginPosition) -> None:
+        """Record a neighbour's position for one origin, which may reveal missing frames or a shorter path."""
         origin = entry.origin
         incarnation = entry.incarnation
         hops = min(entry.hops, MAX_HOPS)

@@ -14,9 +14,7 @@ from zmesh.messaging.outbox import (
     Outbox,
 )
 from zmesh.messaging.protocol.backpressure import FullMailbox
-from zmesh.messaging.protocol.frames import (
-    AllowanceUpdate,
-)
+from zmesh.messaging.protocol.control import AllowanceUpdate
 from zmesh.messaging.waiters import WaitingSender, wake_all
 
 # A peer can report this many full mailboxes, which is as many agents as a node may have.

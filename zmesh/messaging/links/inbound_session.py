@@ -1,0 +1,332 @@
+"""The receiving direction of a link: turns a peer's frames into deliveries, and returns their credit.
+
+A *session* is the numbered stream of *records* (messages, requests, replies and so on) from one process of a peer.
+Records arrive in frames, and consecutive ones with the same header form a *record group*. Large payloads arrive beside
+their frame, as its *attachment*. An attachment is either one *chunk* of a message, or a *bundle* of several payloads.
+
+Each record uses *credit*, a part of the bytes that the peer may have outstanding. A record is *held* while it is queued
+or being handled, and its credit returns to the peer afterwards. ``protocol/session.py`` has the state machines.
+"""
+
+from __future__ import annotations
+
+import weakref
+from math import inf
+from typing import Any, Final, Protocol
+
+from zmesh.base.limits import FRAME_BYTES
+from zmesh.base.model import MessagePriority
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    SEALED,
+    Kind,
+    ReceivedFrame,
+    RecordGroup,
+    record_count,
+)
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.session import (
+    ACK_DELAY_S,
+    LONG_ACK_DELAY_S,
+    SHARED_ACK_S,
+    SMALL_FRAME_BYTES,
+    Reassembly,
+    ReceiveSession,
+    Verdict,
+)
+from zmesh.messaging.runtime import NodeRuntime
+
+HIGH: Final = int(MessagePriority.HIGH)
+# This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
+# buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
+MAX_PINNED_BUNDLES: Final = 3
+# Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
+# delay usually lets the acknowledgement piggyback on the next outgoing frame.
+LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
+# Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
+SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
+# These enum members are looked up once, because the hot path uses them.
+REPLY = Kind.REPLY
+FAILURE = Kind.FAILURE
+REQUEST = Kind.REQUEST
+STATE = Kind.STATE
+DELIVER: Final = Verdict.DELIVER
+
+
+class SessionOwner(Protocol):
+    """The part of ``LinkTable`` that a session uses. Links are typed as ``Any``, to avoid an import cycle."""
+
+    runtime: NodeRuntime
+    dispatcher: RecordDispatcher
+    by_node: dict[str, Any]
+    sharing_acks: dict[str, None]
+
+    def settle_later(self, link: Any) -> None: ...
+
+
+class InboundSession:
+    """Receives the records that a peer sends during one session.
+
+    This class drops duplicates, reassembles payloads, and passes the records to the dispatcher. When a record has been
+    handled, ``release`` returns the record's credit to the peer. The object outlives its link, so that resent records
+    are not delivered twice.
+    """
+
+    __slots__ = (
+        "_deliver",
+        "_node_id",
+        "_pinned_bundles",
+        "_runtime",
+        "_shares_acks_until",
+        "_table",
+        "is_over",
+        "number",
+        "reassembly",
+        "state",
+    )
+
+    def __init__(self, number: int, table: SessionOwner, node_id: str) -> None:
+        self._table = table
+        self._runtime = runtime = table.runtime
+        self._deliver = table.dispatcher.deliver
+        self._node_id = node_id
+        # The peer chooses the session's number, which is 0 until the first frame arrives.
+        self.number = number
+        # A session is over when the peer's process has ended. It is then kept only to recognize late frames.
+        self.is_over = False
+        self.state = ReceiveSession(runtime.window_bytes)
+        self.reassembly = Reassembly(runtime.max_message_bytes)
+        self._pinned_bundles: list[weakref.ref[object]] = []
+        # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
+        self._shares_acks_until = -inf
+
+    def receive_records(  # noqa: C901  # Splitting this hot path would add calls.
+        self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
+    ) -> bool:
+        """Deliver a frame's records. Returns False instead if the frame is a duplicate or out of order.
+
+        Replies to the records are sent through ``outbox``. Raises ``ProtocolViolation``.
+        """
+        record_groups = frame.record_groups
+        record_group = record_groups[0]
+        # For a chunk of a large message, check the total size before calling ``state.receive``, so that an oversized
+        # message is never acknowledged.
+        part = record_group.part
+        if part is not None:
+            total_bytes, _ = part
+            self.reassembly.check_total(total_bytes, record_group.kind)
+        elif attachment is not None or frame.bundle is not None:
+            self._unbundle(frame, attachment or b"")
+
+        # Count the records, and decide how long their acknowledgement may wait.
+        ack_delay_s = ACK_DELAY_S
+        # This delay applies instead if a record is still queued or being handled after the delivery.
+        held_ack_delay_s = ACK_DELAY_S
+        if len(record_groups) == 1:
+            # A chunk is one record, but its payload is the attachment.
+            count = len(record_group.payloads) or 1
+            if record_group.kind in LONG_ACK_KINDS:
+                ack_delay_s = LONG_ACK_DELAY_S
+            elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
+                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
+                    ack_delay_s = held_ack_delay_s = SHARED_ACK_S
+                self._shares_acks_until = now + SHARED_ACK_S
+        else:
+            count = sum([len(group.payloads) for group in record_groups])
+
+        state = self.state
+        verdict = state.receive(now, frame.first, count, size, ack_delay_s)
+        if verdict is not DELIVER:
+            self._count_dropped(verdict)
+            return False
+
+        # A record counts against the sender's credit until it is handled. Estimate its size as the frame's average.
+        credit_bytes = size // count
+        if part is not None:
+            held_bytes = self._deliver_part(frame, credit_bytes, attachment or b"", outbox)
+            state.consumed(now, size - held_bytes)
+            return True
+        if len(record_groups) > 1 or frame.age_ms:
+            held_bytes = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
+        elif record_group.kind is STATE:
+            # These records are never held. If an answer leaves during the delivery, it also returns their credit.
+            state.consumed(now, size, ack_delay_s)
+            self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+            return True
+        else:
+            held_bytes = credit_bytes * self._deliver(
+                outbox, record_group, frame.first, frame.timestamp, credit_bytes, self
+            )
+        state.consumed(now, size - held_bytes, held_ack_delay_s if held_bytes else ack_delay_s)
+        return True
+
+    def _deliver_record_groups(
+        self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
+    ) -> int:
+        """Deliver the record groups, the most urgent first.
+
+        Returns the estimated size in bytes of the records that are still queued or being handled.
+        """
+        held = 0
+        is_large = size > 2 * FRAME_BYTES
+        for record_group, first in _urgent_first(frame):
+            # ``credit_bytes`` estimates the size of one record. A large frame can mix tiny and huge records, so use the
+            # average of this group instead of the average of the whole frame.
+            if is_large:
+                credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
+            # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
+            # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
+            has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
+            age_ms = 0
+            if has_ttl:
+                age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
+            if age_ms:
+                is_alive = self.reduce_ttl_or_drop(age_ms, record_group, first, outbox)
+                if not is_alive:
+                    continue
+            held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
+        return held
+
+    def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
+        """Split ``attachment`` into payloads, and assign them to the frame's records. Raises ``ProtocolViolation``."""
+        sizes = frame.bundle
+        if not sizes:
+            raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload belongs to no message")
+        if sum(sizes) != len(attachment):
+            raise ProtocolViolation(
+                "malformed_frame",
+                "invalid frame: the size of a message bundle differs from the size of its attached payload",
+            )
+        if max(sizes) > self._runtime.max_message_bytes:
+            kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)
+            for size, kind in zip(sizes, kinds, strict=False):
+                self.reassembly.check_total(size, kind)
+
+        # Replace the placeholders of the frame's first records with consecutive slices of the attachment.
+        remaining_sizes = iter(sizes)
+        end = 0
+        is_pinned = False
+        view = memoryview(attachment)
+        for record_group in frame.record_groups:
+            payloads = record_group.payloads
+            wants_views = self._wants_views(record_group, attachment)
+            is_pinned = is_pinned or wants_views
+            for index, size in zip(range(len(payloads)), remaining_sizes, strict=False):
+                start = end
+                end += size
+                payload = view[start:end]
+                payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
+        if is_pinned:
+            self._pinned_bundles.append(weakref.ref(view.obj))
+
+    def takes_bundles(self) -> bool:
+        """Whether the peer may send bundles. A bundle is one buffer with several payloads.
+
+        A handler that keeps a memoryview of one payload pins the whole bundle in memory. This method returns False
+        while too many bundles are pinned.
+        """
+        if self._pinned_bundles:
+            self._pinned_bundles = [memory for memory in self._pinned_bundles if memory() is not None]
+        return len(self._pinned_bundles) < MAX_PINNED_BUNDLES
+
+    def _wants_views(self, record_group: RecordGroup, buffer: object) -> bool:
+        """Whether the payloads are passed on without a copy. Only shared memory arrives as a memoryview."""
+        mailbox = self._table.dispatcher.mailboxes.get(record_group.to_agent)
+        return (
+            isinstance(buffer, memoryview)
+            and mailbox is not None
+            and mailbox.takes_views
+            and record_group.kind <= REQUEST
+            and record_group.message_type < SEALED
+        )
+
+    def reduce_ttl_or_drop(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
+        """Subtract ``age_ms`` from the records' TTL, if they have one. Returns whether they may still be delivered.
+
+        Records whose TTL is used up are recorded as lost.
+        """
+        ttl_ms = record_group.ttl_ms
+        if not ttl_ms:  # The records never expire.
+            return True
+        if age_ms < ttl_ms:
+            record_group.ttl_ms = ttl_ms - age_ms
+            return True
+
+        self._runtime.losses.record(
+            LossCause.EXPIRED,
+            outbox.origin.id_prefix,
+            first,
+            record_count(record_group),
+            detail=(
+                f"the message's TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's "
+                "queue"
+            ),
+            from_node=self._node_id,
+            from_agent=record_group.from_agent,
+            to_agent=record_group.to_agent,
+            ids=record_group.ids or (),
+        )
+        return False
+
+    def release(self, size: int) -> None:
+        """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
+        now = self._runtime.clock()
+        state = self.state
+        has_spare_credit = state.received_bytes - state.consumed_bytes < state.window // 2
+        is_shared = has_spare_credit and now < self._shares_acks_until
+        state.consumed(now, size, SHARED_ACK_S if is_shared else ACK_DELAY_S)
+        link = self._table.by_node.get(self._node_id)
+        if link is not None and link.inbound is self:
+            self._table.settle_later(link)
+
+    def _count_dropped(self, verdict: Verdict) -> None:
+        statistics = self._runtime.statistics
+        if verdict is Verdict.DUPLICATE:
+            statistics.dropped_duplicate += 1
+        else:
+            statistics.dropped_gap += 1
+
+    def _deliver_part(
+        self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
+    ) -> int:
+        """Store one chunk of a large message, and deliver the message if it is complete.
+
+        Returns how many more bytes of the sender's credit must stay reserved. A negative number releases credit.
+        """
+        record_group = frame.record_groups[0]
+        total, offset = record_group.part or (0, 0)
+        payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
+        if payload is None:  # More chunks will follow.
+            return 0
+        is_alive = self.reduce_ttl_or_drop(frame.age_ms, record_group, frame.first, outbox)
+        if not is_alive:
+            return 0
+        if not self._wants_views(record_group, payload):
+            payload = bytes(payload)
+        record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
+        # The whole message must count against the sender's credit until it is handled. The credit for the earlier
+        # chunks was released when they arrived, so reserve it again. This must precede the delivery, because the
+        # recipient may release the credit immediately.
+        earlier_bytes = max(0, len(payload) - credit_bytes)
+        if earlier_bytes:
+            self.state.consumed(self._runtime.clock(), -earlier_bytes)
+        credit_bytes += earlier_bytes
+        held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+        return held - earlier_bytes
+
+
+def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
+    """Return the frame's contents as ``(record_group, first_record_number)`` pairs, with urgent messages first."""
+    numbered: list[tuple[RecordGroup, int]] = []
+    number = frame.first
+    urgent = 0
+    for record_group in frame.record_groups:
+        if record_group.priority >= HIGH and (record_group.kind <= REQUEST or record_group.kind is Kind.INTERLEAVED):
+            numbered.insert(urgent, (record_group, number))
+            urgent += 1
+        else:
+            numbered.append((record_group, number))
+        number += len(record_group.payloads)
+    return numbered
