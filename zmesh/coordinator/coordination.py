@@ -42,6 +42,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.locks import LEADER, TTL_S, Locks, checked_lock_name
+from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.strong.access_check import LOCKS, WORK
 from zmesh.state.strong.store import Election, StrongStore, queue_position
 
@@ -108,6 +109,20 @@ def _parent_of(key: str) -> str:
     return parent
 
 
+def _holder_of(prefix: str, queue_key: str, candidates: list[KeyValue]) -> Holder:
+    """Describe the first of the candidates that queue for one lock, election or singleton."""
+    first = min(candidates, key=queue_position)
+    kind = prefix.strip("~/")
+    name = queue_key.removeprefix(prefix).removesuffix(QUEUE)
+    if kind == "leader":
+        node_id = ""
+        value = first.value
+    else:
+        node_id = node_of(first)
+        value = b"" if kind == "lock" else node_id.encode()
+    return Holder(kind, name, value, first.create_revision, len(candidates) - 1, node_id)
+
+
 @exported_from("zmesh")
 class Coordination(Locks):
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
@@ -165,13 +180,7 @@ class Coordination(Locks):
                 items = [item for item in items if _parent_of(item.key).endswith(QUEUE)]
             # The keys of all candidates for one lock have the same parent.
             for name, queue in groupby(items, lambda item: _parent_of(item.key)):
-                waiting = list(queue)
-                first = min(waiting, key=queue_position)
-                kind = prefix.strip("~/")
-                what = name.removeprefix(prefix).removesuffix(QUEUE)
-                node_id = "" if kind == "leader" else node_of(first)
-                value = {"leader": first.value, "lock": b""}.get(kind, node_id.encode())
-                found.append(Holder(kind, what, value, first.create_revision, len(waiting) - 1, node_id))
+                found.append(_holder_of(prefix, name, list(queue)))
         return found
 
     # -- partitions ----------------------------------------------------------------------------------------------------
@@ -209,7 +218,7 @@ class Coordination(Locks):
             Refused: The access policy does not allow the task.
         """
         singleton_work = ContinuousWork(with_term(work), self._store, self._crash_backoff(name), self._incidents)
-        return await self._offer(name, singleton_work, ttl_s)
+        return await self._register_singleton(name, singleton_work, ttl_s)
 
     async def every(
         self, interval: float | str, function: Work, *, name: str | None = None, ttl_s: float = TTL_S
@@ -231,6 +240,7 @@ class Coordination(Locks):
         """
         interval_s = parse_interval(interval)
         work = with_term(function)
+        # A derived name may clash by accident, so the name of the function's file is stored to detect that.
         source = ""
         if name is None:
             name = getattr(function, "__name__", "")
@@ -244,9 +254,9 @@ class Coordination(Locks):
         backoff = self._crash_backoff(name)
         wall_ms = self._runtime.wall_ms
         periodic = Periodic(name, interval_s, work, source, self._store, backoff, wall_ms, self._incidents)
-        offer = await self._offer(name, periodic, ttl_s)
-        self._runtime.tasks.spawn(periodic.compare(offer))
-        return offer
+        singleton = await self._register_singleton(name, periodic, ttl_s)
+        self._runtime.tasks.spawn(periodic.report_name_clash(singleton))
+        return singleton
 
     def _crash_backoff(self, name: str) -> CrashBackoff:
         wall_ms = self._runtime.wall_ms
@@ -254,7 +264,8 @@ class Coordination(Locks):
             checked_lock_name(name), self._store, self._processes.own, self._processes.is_up, wall_ms, self._incidents
         )
 
-    async def _offer(self, name: str, singleton_work: SingletonWork, ttl_s: float) -> Singleton:
+    async def _register_singleton(self, name: str, singleton_work: SingletonWork, ttl_s: float) -> Singleton:
+        """Make this node a candidate for the work. A draining node joins the queue only when it resumes."""
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(
@@ -320,6 +331,7 @@ class Coordination(Locks):
     async def _start_keyed(
         self, cls: type[Keyed], name: str, factory: Factory | None, ttl_s: float, idle_s: float, handler: Handler | None
     ) -> tuple[Keyed, Agent]:
+        """Create and start the keyed agents. Also returns the ordinary agent that receives the requests of all keys."""
         self._check_joined()
         if checked_lock_name(name) in self._keyed:
             raise UsageError(
@@ -346,7 +358,8 @@ class Coordination(Locks):
             self._processes.has_ended,
             self._runtime,
         )
-        if factory is not None and cls is not KeyRouter:  # A forbidden actor is paused instead.
+        # A typed actor (``KeyRouter``) that the policy forbids does not fail here. It waits for the policy to change.
+        if factory is not None and cls is not KeyRouter:
             self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
         self._watch_nodes_once()
@@ -405,7 +418,10 @@ class Coordination(Locks):
     # -- maintenance ---------------------------------------------------------------------------------------------------
 
     async def rest(self) -> None:
-        """Internal. Start draining this node, and wait until its singletons and keyed agents have stopped."""
+        """Internal. Start draining this node, and wait until its singletons and keyed agents have stopped.
+
+        ``resume`` is the opposite. Here and in ``KeyedAgents``, to "rest" means to drain.
+        """
         self._is_draining = True
         for work in self._drainables:
             work.drain()

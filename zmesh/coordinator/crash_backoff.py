@@ -59,10 +59,15 @@ class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CrashBackoff:
-    """The attempts at one singleton or periodic work, as one node sees and makes them.
+    """Records the attempts to run one singleton or periodic task, and delays the next attempt after crashes.
 
-    The holder of the lease calls ``reload`` and ``wait_for_backoff``, stores ``start_writes``, and runs the work
-    through ``call``. Afterwards it stores ``clearing_writes`` if the work went well, or else calls ``settle``.
+    The node that holds the lease uses the methods in this order:
+
+    1. ``reload`` reads the earlier attempts, and ``wait_for_backoff`` waits as long as they require.
+    2. The node commits ``start_writes``, which record its own attempt.
+    3. ``call`` runs the work.
+    4. If the work went well, the node commits ``clearing_writes``, which reset the backoff. Otherwise it calls
+       ``settle``, which updates only the record of its own attempt.
     """
 
     def __init__(
@@ -85,13 +90,13 @@ class CrashBackoff:
         # The earlier attempts as of the last ``reload``, by key, the oldest first.
         self.earlier: dict[str, StoredAttempt] = {}
         # The key and the value of this node's attempt, for as long as it may be in the store.
-        self._own: tuple[str, StoredAttempt] | None = None
+        self._own_attempt: tuple[str, StoredAttempt] | None = None
         self._is_at_fault = False
 
     # -- earlier attempts ----------------------------------------------------------------------------------------------
 
     async def reload(self) -> None:
-        """Read the earlier attempts."""
+        """Read the earlier attempts from the store. An open attempt of this process is no crash, and is skipped."""
         items, _ = await retry_until_available(self._store.items, self._prefix, ANSWER_S, backoff=STEADY_BACKOFF)
         found = ((item.key, msgspec.msgpack.decode(item.value, type=StoredAttempt)) for item in items)
         self.earlier = {key: attempt for key, attempt in found if attempt.is_over or attempt.process != self._process()}
@@ -104,17 +109,17 @@ class CrashBackoff:
         """Whether an attempt still runs without its lease: its process is alive, and has not said that it is over."""
         return not attempt.is_over and self._is_up(attempt.process)
 
-    def _hanging(self) -> list[str]:
+    def _hanging_nodes(self) -> list[str]:
         return [attempt.node_id for attempt in self.earlier.values() if self.hangs(attempt)]
 
     async def report_hanging(self) -> None:
         """Keep an incident for as long as earlier attempts hang."""
         source = f"{self._name} elsewhere"
         try:
-            while self._hanging():
+            while self._hanging_nodes():
                 await asyncio.sleep(HANGS_AFTER_S)
                 await self.reload()
-                if nodes := self._hanging():
+                if nodes := self._hanging_nodes():
                     reason = (
                         f"{self._name} is still running on {', '.join(nodes)} after its lease expired, probably "
                         "because it blocks the event loop there: move slow calls into 'await asyncio.to_thread(...)'"
@@ -134,10 +139,10 @@ class CrashBackoff:
         try:
             while (last := self.last) is not None:
                 count = len(self.earlier)
-                step = MAX_STORED_ATTEMPTS if len(self._hanging()) >= MAX_HANGING else count
-                spacing_s = max(SPACINGS_S[min(step, MAX_STORED_ATTEMPTS - 1)], min_s(count))
+                spacing_s = max(self._spacing_s(), min_s(count))
                 began_at.setdefault(last, clock() - max(0, self._wall_ms() - last.began_ms) / 1000)
-                if (left_s := began_at[last] + spacing_s - clock()) <= 0:
+                left_s = began_at[last] + spacing_s - clock()
+                if left_s <= 0:
                     return
                 nodes = ", ".join(attempt.node_id for attempt in self.earlier.values())
                 reason = (
@@ -152,6 +157,12 @@ class CrashBackoff:
         finally:
             self._incidents.end(IncidentKind.WORK_PUT_OFF, source=self._name)
 
+    def _spacing_s(self) -> float:
+        """Return the minimum time between the start of the last attempt and the start of the next."""
+        if len(self._hanging_nodes()) >= MAX_HANGING:
+            return SPACINGS_S[-1]
+        return SPACINGS_S[min(len(self.earlier), MAX_STORED_ATTEMPTS - 1)]
+
     # -- this node's attempt -------------------------------------------------------------------------------------------
 
     def start_writes(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
@@ -161,12 +172,17 @@ class CrashBackoff:
         """
         key = f"{self._prefix}{term.fencing_token:016x}"
         attempt = StoredAttempt(self._process(), self._wall_ms(), due_ms)
-        self._own = (key, attempt)
+        self._own_attempt = (key, attempt)
         self._is_at_fault = False
-        return (*map(Delete, list(self.earlier)[:-MAX_STORED_ATTEMPTS]), Put(key, msgspec.msgpack.encode(attempt)))
+        oldest_keys = list(self.earlier)[:-MAX_STORED_ATTEMPTS]
+        return (*map(Delete, oldest_keys), Put(key, msgspec.msgpack.encode(attempt)))
 
     async def call(self, work: Work, term: Lock, ending: asyncio.Event) -> None:
-        """Call the user's function, and record whether it ends the process or blocks it beyond the lease."""
+        """Call the user's function, and record whether it ends the process or blocks it beyond the lease.
+
+        The caller sets ``ending`` before it cancels the work. That distinguishes its cancellation from those that the
+        work causes itself.
+        """
         lease = lease_of(term)
 
         def after_step(took_s: float) -> None:
@@ -174,7 +190,7 @@ class CrashBackoff:
                 self._is_at_fault = True
 
         try:
-            await _timed(_called(work, term), self._store.clock, after_step)
+            await _time_steps(_call_work(work, term), self._store.clock, after_step)
         except SystemExit:
             # This node may shut down gracefully, but the work would end the next node too.
             self._is_at_fault = True
@@ -196,24 +212,25 @@ class CrashBackoff:
         attempt too.
         """
         keys = [key for key, attempt in self.earlier.items() if not self.hangs(attempt)]
-        if has_ended and self._own is not None:
-            own_key, _ = self._own
+        if has_ended and self._own_attempt is not None:
+            own_key, _ = self._own_attempt
             keys.append(own_key)
         return tuple(map(Delete, keys))
 
     def cleared(self, *, has_ended: bool) -> None:
+        """Forget the attempts that ``clearing_writes`` has deleted from the store."""
         self.earlier = {key: attempt for key, attempt in self.earlier.items() if self.hangs(attempt)}
         if has_ended:
-            self._own = None
+            self._own_attempt = None
 
     async def settle(self, timeout_s: float) -> None:
         """Record in the store that this process has survived its attempt. Raises ``NetworkError``."""
-        if self._own is not None:
-            key, attempt = self._own
+        if self._own_attempt is not None:
+            key, attempt = self._own_attempt
             over = msgspec.msgpack.encode(msgspec.structs.replace(attempt, is_over=True))
             write = Put(key, over) if self._is_at_fault else Delete(key)
             await self._store.transact(Txn((), (write,)), timeout_s)
-            self._own = None
+            self._own_attempt = None
 
 
 async def _uncancel(ending: asyncio.Event) -> None:
@@ -230,14 +247,14 @@ async def _uncancel(ending: asyncio.Event) -> None:
         task.uncancel()
 
 
-async def _called(work: Work, term: Lock) -> None:
+async def _call_work(work: Work, term: Lock) -> None:
     result = work(term)
     if inspect.isawaitable(result):
         await result
 
 
 @types.coroutine
-def _timed(
+def _time_steps(
     work: Awaitable[None], clock: Callable[[], float], after_step: Callable[[float], None]
 ) -> Generator[Any, None, None]:
     """Await something, and report how long each of its steps has blocked the event loop."""

@@ -67,8 +67,8 @@ class AdaptiveLease:
         self._lease = lease
         self._min_s = lease.validity_s
         # A write can time out with an unknown outcome, so the stored validity is known only to lie between these two.
-        self._stored_s = lease.validity_s
-        self._may_be_stored_s = lease.validity_s
+        self._min_stored_s = lease.validity_s
+        self._max_stored_s = lease.validity_s
         # When the last renewal with a longer validity expires.
         self._promised_until = 0.0
         # The latest revision of the store that this object has seen.
@@ -78,11 +78,11 @@ class AdaptiveLease:
 
     async def store_first(self) -> None:
         """Write ``key`` with the validity that renewals need now. Raises ``NetworkError``."""
-        needed_s = self._enough_for(self._store.held_leases.renewal_s)
+        needed_s = self._validity_for(self._store.held_leases.renewal_s)
         done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._term.fence)
         self._revision = done.revision
-        self._stored_s = needed_s
-        self._may_be_stored_s = needed_s
+        self._min_stored_s = needed_s
+        self._max_stored_s = needed_s
         await self.extend()
 
     async def adapt(self) -> None:
@@ -90,28 +90,32 @@ class AdaptiveLease:
         lease = self._lease
         held_leases = self._store.held_leases
         while not self._term.is_lost:
-            if self._enough_for(held_leases.renewal_s) > lease.validity_s:
+            if self._validity_for(held_leases.renewal_s) > lease.validity_s:
+                # Renewals have become slow. Store a longer validity, and then use it (rule 1).
                 await self.extend()
-            elif (shorter_s := self._enough_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
+            elif (shorter_s := self._validity_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
                 # Renewals have become quick. Use the shorter validity now, but do not store it yet.
                 self._promised_until = lease.valid_until
                 lease.set_validity(shorter_s, is_in_use=True)
-            elif self._may_be_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
+            elif self._max_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
                 # All renewals with the longer validity have expired, so the shorter one can be stored (rule 2).
-                self._stored_s = lease.validity_s
+                self._min_stored_s = lease.validity_s
                 await self._write(lease.validity_s)
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def extend(self) -> None:
         """Try to lengthen the validity, if renewals are too slow for it."""
-        needed_s = self._enough_for(self._store.held_leases.renewal_s)
+        needed_s = self._validity_for(self._store.held_leases.renewal_s)
         if needed_s <= self._lease.validity_s:
             return
-        if needed_s <= self._stored_s or await self._write(needed_s):
-            self._lease.set_validity(needed_s, is_in_use=True)
-            self._report_slowness()
+        if needed_s > self._min_stored_s:
+            is_stored = await self._write(needed_s)
+            if not is_stored:
+                return
+        self._lease.set_validity(needed_s, is_in_use=True)
+        self._report_slowness()
 
-    def _enough_for(self, renewal_s: float) -> float:
+    def _validity_for(self, renewal_s: float) -> float:
         """Return a validity that keeps the lease continuously valid if each renewal takes ``renewal_s``.
 
         The result grows by doubling, up to the lease's TTL, so that few changes must be stored.
@@ -127,7 +131,7 @@ class AdaptiveLease:
         The write is conditional on the key's revision, so that a write that arrives late cannot replace a newer one.
         """
         self.announced_s = validity_s
-        self._may_be_stored_s = max(validity_s, self._may_be_stored_s)
+        self._max_stored_s = max(validity_s, self._max_stored_s)
         is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
         is_last = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
@@ -139,8 +143,8 @@ class AdaptiveLease:
             return False
         self._revision = done.revision
         if done.succeeded:
-            self._stored_s = validity_s
-            self._may_be_stored_s = validity_s
+            self._min_stored_s = validity_s
+            self._max_stored_s = validity_s
         return done.succeeded
 
     def _report_slowness(self) -> None:

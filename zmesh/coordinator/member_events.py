@@ -154,6 +154,8 @@ class MemberEventHandler:
             self._shut_down.add(record.node_id)
         else:
             self._shut_down.discard(record.node_id)
+
+        # Connect to a node that is up, and detach an absent one from the groups.
         if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
             self._connect(record, notice)
             if was_dead:
@@ -163,6 +165,8 @@ class MemberEventHandler:
             may_return = event.kind is MemberEventKind.DIED and not event.has_ended
             self._agent_manager.groups.peer_away(record.node_id, may_return=may_return)
             self._agent_manager.forget_senders(record.node_id)
+
+        # Start the timer that removes an absent node, or cancel it if the node is back.
         if event.kind is MemberEventKind.DIED:
             self._end_requests(record.node_id)
             self._agent_manager.queues.sender.node_died(record.node_id)
@@ -182,6 +186,7 @@ class MemberEventHandler:
             relay = next((via.relay for via in record.via), "")
         # Until an address of the node has answered directly, list the first one that it announces.
         host = next(iter(record.hosts), "")
+        # Port forwarding can shift all ports of the node by a fixed offset.
         shift = 0
         if not relay:
             host = notice.host or host

@@ -105,9 +105,9 @@ class Periodic:
         self._incidents = incidents
         self._tasks = Tasks(incidents)
         # Until the end of a run is stored, this holds the run's due time and the next schedule.
-        self._ended: tuple[int, Schedule] | None = None
+        self._unrecorded_run: tuple[int, Schedule] | None = None
 
-    async def compare(self, offer: Singleton) -> None:
+    async def report_name_clash(self, singleton: Singleton) -> None:
         """Report an incident if another node runs a task of this name at another interval, or from another file.
 
         Most likely, two different tasks have the same name by accident.
@@ -120,7 +120,7 @@ class Periodic:
                 with suppress(MinorityPartition):
                     data = await value.get()
             theirs = msgspec.msgpack.decode(data, type=Schedule)
-            if not offer.is_offered or offer.is_running:
+            if not singleton.is_offered or singleton.is_running:
                 return
             advice = (
                 "so it will not run on this node. If the two are different tasks, give each a unique name with "
@@ -161,13 +161,19 @@ class Periodic:
                 left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # The clock may have been set back.
                 await asyncio.sleep(max(0, left_ms) / 1000)
             await self._backoff.wait_for_backoff(self._backoff_s)
+
+            # Record the start of the run, so that the next holder can repeat it after a crash.
             due_ms = schedule.due_ms
-            await self._write(term, self._schedule(due_ms, is_running=True), self._backoff.start_writes(term, due_ms))
+            await self._write(
+                term, self._new_schedule(due_ms, is_running=True), self._backoff.start_writes(term, due_ms)
+            )
             await self._run_once(term, ending, due_ms)
-            schedule = self._schedule(self._next_due_ms(due_ms))
-            self._ended = due_ms, schedule
+
+            # Record the end of the run. If the lease is lost first, ``settle`` does that.
+            schedule = self._new_schedule(self._next_due_ms(due_ms))
+            self._unrecorded_run = due_ms, schedule
             await self._write(term, schedule, self._backoff.clearing_writes(has_ended=True))
-            self._ended = None
+            self._unrecorded_run = None
             self._backoff.cleared(has_ended=True)
 
     async def _take_over(self, term: Lock) -> Schedule:
@@ -179,6 +185,7 @@ class Periodic:
             schedule = await self._read(term)
             if not schedule.is_running or last is None or last.due_ms != schedule.due_ms:
                 return schedule
+            # The last attempt has left its run open. While it is still running, wait for it for up to one interval.
             is_overdue = self._wall_ms() >= schedule.due_ms + self._interval_ms or self._store.clock() >= deadline
             if is_overdue or not self._backoff.hangs(last):
                 break
@@ -191,7 +198,7 @@ class Periodic:
                 "kills"
             )
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
-            schedule = self._schedule(self._next_due_ms(schedule.due_ms))
+            schedule = self._new_schedule(self._next_due_ms(schedule.due_ms))
             await self._write(term, schedule)
         return schedule
 
@@ -199,16 +206,17 @@ class Periodic:
         """Return the backoff between runs that keep crashing their process: two intervals, then four, and so on."""
         if attempts <= MAX_ATTEMPTS:
             return 0.0
-        return min(1 << (attempts - MAX_ATTEMPTS), MAX_BACKOFF_INTERVALS) * self._interval_ms / 1000
+        intervals = min(1 << (attempts - MAX_ATTEMPTS), MAX_BACKOFF_INTERVALS)
+        return intervals * self._interval_ms / 1000
 
-    def _schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
+    def _new_schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
         return Schedule(due_ms, is_running, self._interval_ms, self._source)
 
     def _next_due_ms(self, due_ms: int) -> int:
         """Return when the next run is due. Missed runs are skipped and reported."""
         interval_ms = self._interval_ms
         now_ms = self._wall_ms()
-        if not now_ms - due_ms >= 0:  # the clock was set back
+        if now_ms < due_ms:  # The clock was set back.
             return now_ms + interval_ms
         missed = (now_ms - due_ms) // interval_ms
         # Report the missed runs, unless a forward step of the wall clock explains them.
@@ -232,7 +240,7 @@ class Periodic:
             self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
             # If the lost lock is the task's own lease, this write raises, and another node repeats the run.
             if isinstance(error, LockLost):
-                await self._write(term, self._schedule(due_ms, is_running=True))
+                await self._write(term, self._new_schedule(due_ms, is_running=True))
         else:
             if is_cancelled() or term.is_lost:  # the function has swallowed its cancellation
                 raise asyncio.CancelledError
@@ -252,10 +260,10 @@ class Periodic:
         """Return the stored schedule. Create it if it is missing, or update it to this node's interval and source."""
         item = await retry_until_available(self._store.value, self._key, ANSWER_S, backoff=STEADY_BACKOFF)
         if item is None:
-            schedule = self._schedule(self._wall_ms() + self._interval_ms)
+            schedule = self._new_schedule(self._wall_ms() + self._interval_ms)
         else:
             stored = msgspec.msgpack.decode(item.value, type=Schedule)
-            schedule = self._schedule(stored.due_ms, is_running=stored.is_running)
+            schedule = self._new_schedule(stored.due_ms, is_running=stored.is_running)
             # Do not overwrite a running schedule, because the previous holder may be about to record the run's end.
             if schedule == stored or stored.is_running:
                 return schedule
@@ -270,15 +278,16 @@ class Periodic:
 
     async def settle(self, timeout_s: float) -> None:
         """Record a finished run even if the lease ended first, unless another node has advanced the schedule."""
-        while self._ended is not None:
-            due_ms, following = self._ended
+        while self._unrecorded_run is not None:
+            due_ms, following = self._unrecorded_run
             item = await self._store.value(self._key, timeout_s)
             stored = None if item is None else msgspec.msgpack.decode(item.value, type=Schedule)
             is_same = Compare(self._key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision if item else 0)
             operations = self._backoff.clearing_writes(has_ended=True)
             if stored is not None and stored.is_running and stored.due_ms == due_ms:
                 operations += (Put(self._key, msgspec.msgpack.encode(following)),)
-            if (await self._store.transact(Txn((is_same,), operations), timeout_s)).succeeded:
-                self._ended = None
+            done = await self._store.transact(Txn((is_same,), operations), timeout_s)
+            if done.succeeded:
+                self._unrecorded_run = None
                 self._backoff.cleared(has_ended=True)
         await self._backoff.settle(timeout_s)

@@ -107,7 +107,7 @@ def with_term(work: object) -> Work:
     except (TypeError, ValueError):
         # Some built-in functions have no signature.
         return work
-    needed = [each for each in parameters if each.default is each.empty and each.kind is not each.VAR_KEYWORD]
+    needed = [param for param in parameters if param.default is param.empty and param.kind is not param.VAR_KEYWORD]
     if len(needed) > 1:
         raise UsageError(
             f"the singleton {work!r:.80} takes {len(needed)} arguments, but must take either one (its leadership "
@@ -138,15 +138,15 @@ class LeasedWork(Awaitable[T]):
         Once the work has been cancelled, it runs without that check, so that it can clean up.
         """
         error: BaseException | None = None
-        is_ended = False
+        is_cleaning_up = False
         try:
             while True:
-                if is_ended and not is_cancelled() and not self._term.is_lost:
+                if is_cleaning_up and not is_cancelled() and not self._term.is_lost:
                     # The work has cancelled itself, as ``asyncio.timeout`` does, so the lease applies again.
-                    is_ended = False
-                if error is None and not is_ended and not self._term.is_held:
+                    is_cleaning_up = False
+                if error is None and not is_cleaning_up and not self._term.is_held:
                     error = yield from self._until_held().__await__()
-                is_ended = is_ended or isinstance(error, asyncio.CancelledError)
+                is_cleaning_up = is_cleaning_up or isinstance(error, asyncio.CancelledError)
                 self.has_begun = self.has_begun or error is None
                 waits_for = self._work.send(None) if error is None else self._work.throw(error)
                 error = None
@@ -202,14 +202,16 @@ class ContinuousWork:
             return
         await backoff.reload()
         helpers = [self._tasks.spawn(backoff.report_hanging())]
+        has_started = False
         try:
             await backoff.wait_for_backoff()
             writes = backoff.start_writes(term)
             await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
             helpers.append(self._tasks.spawn(self._reset_backoff_later()))
+            has_started = True
             await self._call(term, ending)
         except LockLost:
-            if len(helpers) > 1:
+            if has_started:
                 # The user's function has started, so the error comes from that function.
                 raise
             # This node notices the loss later than the store does.
@@ -269,10 +271,11 @@ class Singleton:
         incidents: IncidentLog,
         node_tasks: Tasks,
     ) -> None:
-        """Internal. Raises ``UsageError`` for an invalid argument.
+        """Internal. Create the candidate, which joins the queue when ``begin`` is called.
 
-        ``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead. The node
-        ends ``node_tasks`` when it leaves.
+        ``duty`` is the work to run, and ``trust_s`` is the initial validity of each renewal of the lease. ``own()``
+        returns the name of this process, and ``is_gone(process)`` returns whether another process counts as dead. The
+        node ends ``node_tasks`` when it leaves. Raises ``UsageError`` for an invalid argument.
         """
         self.name = checked_lock_name(name)
         """The singleton's name, which is the same on all nodes."""
@@ -282,7 +285,7 @@ class Singleton:
         """Internal. True until the singleton is stopped."""
         self._work = duty
         self._store = store
-        self._own = own
+        self._own_process = own
         self._ttl_s = checked_lock_ttl(ttl_s)
         self._validity_s = min(trust_s, self._ttl_s)
         self._is_gone = is_gone
@@ -292,14 +295,17 @@ class Singleton:
         # The node ends ``_node_tasks`` when it leaves, but does not wait for ``_tasks``.
         self._tasks = Tasks(incidents)
         self._node_tasks = node_tasks
-        self._settling: asyncio.Task[None] | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._clearing: asyncio.Task[None] | None = None
+        # After ``pause``, this task records in the store that the work has ended.
+        self._settling_task: asyncio.Task[None] | None = None
+        # This task queues for the lock and runs the work. It is None while the singleton is paused.
+        self._competing_task: asyncio.Task[None] | None = None
+        self._revoking_task: asyncio.Task[None] | None = None
         # While this node waits in the queue, this holds the entry before its own.
         self._predecessor: KeyValue | None = None
-        self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # This is resolved when the first attempt to join the queue has succeeded or failed.
+        self._registered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pause_s = FAILURE_BACKOFF.first_s
-        self._recovering: asyncio.TimerHandle | None = None
+        self._recovery_timer: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
         """Return the node that runs the task, or is about to. Raises ``MinorityPartition``."""
@@ -313,19 +319,19 @@ class Singleton:
 
     async def pause(self) -> None:
         """Internal. Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
-        tasks = [task for task in (self._task, self._clearing) if task is not None]
-        self._task = None
-        self._clearing = None
+        tasks = [task for task in (self._competing_task, self._revoking_task) if task is not None]
+        self._competing_task = None
+        self._revoking_task = None
         for task in tasks:
             task.cancel()
         if self._report_blocked in self._store.on_absence:
             self._store.on_absence.remove(self._report_blocked)
         self._report_blocked("")
-        self._recovered()
+        self._end_failure_incident()
         if tasks:
             await finished(asyncio.wait(tasks))
-            if self._task is None:
-                self._settling = self._node_tasks.spawn(self._settle_later())
+            if self._competing_task is None:
+                self._settling_task = self._node_tasks.spawn(self._settle_later())
 
     async def _settle_later(self) -> None:
         """Record in the store that the work has ended here, if this node was cut off when it did."""
@@ -334,10 +340,10 @@ class Singleton:
 
     def begin(self) -> None:
         """Internal. Offer the work, unless it is offered already or was stopped."""
-        if self._task is None and self.is_offered:
-            if self._settling is not None:
-                self._settling.cancel()
-            self._task = self._tasks.supervise(f"work {self.name}", self._compete)
+        if self._competing_task is None and self.is_offered:
+            if self._settling_task is not None:
+                self._settling_task.cancel()
+            self._competing_task = self._tasks.supervise(f"work {self.name}", self._compete)
             self._store.on_absence.append(self._report_blocked)
             self._report_blocked(self._store.absence)
 
@@ -353,20 +359,20 @@ class Singleton:
 
         Raises ``Refused``.
         """
-        await self._is_known
+        await self._registered
 
     def _on_queued(self, predecessor: KeyValue | None) -> None:
         self._predecessor = predecessor
         self._report_blocked("")
         self.nodes_changed()
-        self._mark_known()
+        self._finish_registration()
 
-    def _mark_known(self, error: NetworkError | None = None) -> None:
-        if not self._is_known.done():
+    def _finish_registration(self, error: NetworkError | None = None) -> None:
+        if not self._registered.done():
             if isinstance(error, Refused | UsageError):
-                self._is_known.set_exception(error)
+                self._registered.set_exception(error)
             else:
-                self._is_known.set_result(None)
+                self._registered.set_result(None)
 
     # -- the queue -----------------------------------------------------------------------------------------------------
 
@@ -375,23 +381,16 @@ class Singleton:
         retry = OfferRetry(self.name, self._store)
         while True:
             # Read the identity each time, because it changes if the node takes a new incarnation.
-            own = self._own().encode()
+            own = self._own_process().encode()
             term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._validity_s)
             failure: BaseException | None = None
             try:
                 await self._work.settle(ANSWER_S)
                 await term.acquire()
-                adaptive_lease = await self._begin(term)
-                failure = await self._hold(term, adaptive_lease)
+                adaptive_lease = await self._begin_term(term)
+                failure = await self._run_term(term, adaptive_lease)
             except NetworkError as error:
-                if isinstance(error, MinorityPartition) or (isinstance(error, Refused) and self._is_known.done()):
-                    self._report_blocked(self._store.absence or str(error))
-                if self._is_known.done():
-                    await retry.pause(error)
-                else:
-                    # The caller is still waiting in ``known``, and gets a refusal as an exception.
-                    self._mark_known(error)
-                    await asyncio.sleep(RETRY_S)
+                await self._pause_after(error, retry)
             finally:
                 self._predecessor = None
                 await finished(term.release())
@@ -400,16 +399,31 @@ class Singleton:
             else:
                 await self._back_off(failure)
 
+    async def _pause_after(self, error: NetworkError, retry: OfferRetry) -> None:
+        """Report an error of the store, and wait before this node queues again."""
+        is_later_refusal = isinstance(error, Refused) and self._registered.done()
+        if isinstance(error, MinorityPartition) or is_later_refusal:
+            self._report_blocked(self._store.absence or str(error))
+        if self._registered.done():
+            await retry.pause(error)
+        else:
+            # The caller is still waiting in ``known``, and gets a refusal as an exception.
+            self._finish_registration(error)
+            await asyncio.sleep(RETRY_S)
+
     def nodes_changed(self) -> None:
         """Internal. Remove this node's predecessor from the queue if it is dead. The one before it is checked next."""
-        if self._task is not None and (self._clearing is None or self._clearing.done()) and self._dead_predecessor():
-            self._clearing = self._tasks.spawn(self._clear(), f"queue for {self.name}")
+        if self._competing_task is None:
+            return
+        is_revoking = self._revoking_task is not None and not self._revoking_task.done()
+        if not is_revoking and self._dead_predecessor():
+            self._revoking_task = self._tasks.spawn(self._revoke_dead_predecessors(), f"queue for {self.name}")
 
     def _dead_predecessor(self) -> KeyValue | None:
         entry = self._predecessor
         return entry if entry is not None and self._is_gone(process_of(entry)) else None
 
-    async def _clear(self) -> None:
+    async def _revoke_dead_predecessors(self) -> None:
         # If the store refuses to revoke the leases, they expire by themselves.
         with suppress(NetworkError):
             await retry_until_available(self._remove_dead_predecessors, backoff=STEADY_BACKOFF)
@@ -424,7 +438,7 @@ class Singleton:
             if self._predecessor is entry:
                 self._predecessor = None
 
-    async def _begin(self, term: Lock) -> AdaptiveLease:
+    async def _begin_term(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started.
 
         A holder keeps a *marker* key in the store while it works, with a value such as "NODE INCARNATION trust 0.6".
@@ -433,15 +447,16 @@ class Singleton:
         """
         # The previous holder's lease ended before this time.
         acquired_at = self._store.clock()
-        if (before := await self._store.value(self._marker_key, ANSWER_S)) is not None:
+        marker = await self._store.value(self._marker_key, ANSWER_S)
+        if marker is not None:
             # The markers of earlier versions contain no validity.
-            _, _, validity_s = process_of(before).partition(" trust ")
+            _, _, validity_s = process_of(marker).partition(" trust ")
             await asyncio.sleep(acquired_at + float(validity_s or VALIDITY_S) * GRACE - self._store.clock())
         adaptive_lease = AdaptiveLease(
             self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
         )
         await adaptive_lease.store_first()
-        # On a slow store, ``_hold`` would give up before the validity has adapted, and so would every next holder.
+        # On a slow store, ``_run_term`` would give up before the validity has adapted, and so would every next holder.
         while not term.is_held and not term.is_lost:
             await asyncio.sleep(LEASE_CHECK_S / 5)
             await adaptive_lease.extend()
@@ -449,7 +464,7 @@ class Singleton:
 
     def _marker_writes(self, validity_s: float) -> tuple[Put]:
         """Return the write that marks the work as running, and tells the next holder how long it must wait."""
-        return (Put(self._marker_key, b"%s trust %g" % (self._own().encode(), validity_s)),)
+        return (Put(self._marker_key, b"%s trust %g" % (self._own_process().encode(), validity_s)),)
 
     async def _back_off(self, failure: BaseException) -> None:
         logger.error("the singleton %s has failed", self.name, exc_info=failure)
@@ -459,21 +474,23 @@ class Singleton:
             f"{type(failure).__name__}: {failure}"
         )
         self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
-        if self._recovering is not None:
-            self._recovering.cancel()
-        self._recovering = asyncio.get_running_loop().call_later(self._pause_s + RECOVERED_S, self._recovered)
+        if self._recovery_timer is not None:
+            self._recovery_timer.cancel()
+        self._recovery_timer = asyncio.get_running_loop().call_later(
+            self._pause_s + RECOVERED_S, self._end_failure_incident
+        )
         await asyncio.sleep(self._pause_s)
         self._pause_s = FAILURE_BACKOFF.longer(self._pause_s)
 
-    def _recovered(self) -> None:
-        if self._recovering is not None:
-            self._recovering.cancel()
-            self._recovering = None
+    def _end_failure_incident(self) -> None:
+        if self._recovery_timer is not None:
+            self._recovery_timer.cancel()
+            self._recovery_timer = None
             self._incidents.end(IncidentKind.WORK_FAILED, source=self.name)
 
     # -- the work ------------------------------------------------------------------------------------------------------
 
-    async def _hold(self, term: Lock, adaptive_lease: AdaptiveLease) -> BaseException | None:
+    async def _run_term(self, term: Lock, adaptive_lease: AdaptiveLease) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         ending = asyncio.Event()
         leased_work = while_held(partial(self._work.run, ending=ending), term)
@@ -498,11 +515,11 @@ class Singleton:
         finally:
             ending.set()
             work.cancel()
-            await finished(self._end(work, term, adapting))
+            await finished(self._end_term(work, term, adapting))
             self.is_running = False
         return None
 
-    async def _end(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
+    async def _end_term(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
         """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
         deadline = self._store.clock() + ENDING_S
         was_done = work.done()

@@ -103,7 +103,8 @@ class KeyedAgents:
     ) -> None:
         """Internal. ``process`` is this node's name and incarnation. Raises ``UsageError``.
 
-        A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
+        ``trust_s`` is how long each renewal of this node's lease is valid (see ``leases.py``). No requests are sent to
+        a process for which ``is_gone`` returns True. Its lease is revoked once ``has_ended`` returns True as well.
         """
         self.name = checked_lock_name(name)
         """The name of these agents, which is the same on all nodes."""
@@ -124,12 +125,13 @@ class KeyedAgents:
         self._host: KeyedHost | None = None
         self._agent: Agent | None = None
         # This maps each key to the bytes of its window that are in use.
-        self._open: dict[str, int] = {}
+        self._window_used: dict[str, int] = {}
         # This maps each key to the requests that wait for room in its window, with their sizes.
         self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}
         # While the Raft store is unavailable, this holds the time at which the outage began.
-        self._absent_since = self._clock()
-        self._was_absent = bool(store.absence)
+        self._outage_began_at = self._clock()
+        self._is_in_outage = bool(store.absence)
+        # A shutdown sets these flags in order: in ``leave_within``, at the start of ``close``, and at its end.
         self._is_leaving = False
         self._is_closing = False
         self._is_closed = False
@@ -166,25 +168,25 @@ class KeyedAgents:
         except TypeError:
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
-        used = self._open.get(key, 0)
+        used = self._window_used.get(key, 0)
         target = slot.target
         turn = TURN.get()
         # A request from within another keyed agent could deadlock, so it runs under deadlock detection.
         if turn is not None and not turn.is_over:
-            ask = partial(self._ask, key, slot, request, began, timeout_s, idempotent=idempotent)
+            ask = partial(self._request_with_retries, key, slot, request, began, timeout_s, idempotent=idempotent)
             return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
         agent = self._agent
-        # The hot path inlines the first attempt of ``_ask``.
+        # The hot path inlines the first attempt of ``_request_with_retries``.
         if target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None:
             size = len(request) + REQUEST_BYTES
-            self._open[key] = used + size
+            self._window_used[key] = used + size
             try:
                 answer = await agent.request(target, request, timeout_s=timeout_s)
             except UnknownAgent:
-                # The host has just ended, so ``_ask`` must find the next owner.
+                # The host has just ended, so ``_request_with_retries`` must find the next owner.
                 pass
             except NetworkError as error:
-                raise self._explained(error, key, target, self._time_for(began, timeout_s)) from None
+                raise self._reword_error(error, key, target, self._limit_timeout(began, timeout_s)) from None
             else:
                 reply = answer.payload
                 if reply[0] == HERE:
@@ -192,21 +194,21 @@ class KeyedAgents:
                     return answer
             finally:
                 # This inlines ``_release``, to save a call in the usual case.
-                used = self._open.pop(key) - size
+                used = self._window_used.pop(key) - size
                 if used or self._queued:
                     self._admit(key, used)
         with marking_user_timeout(user_timeout_s):
-            return await self._ask(key, slot, request, began, timeout_s, idempotent=idempotent)
+            return await self._request_with_retries(key, slot, request, began, timeout_s, idempotent=idempotent)
 
-    async def _ask(
+    async def _request_with_retries(
         self, key: str, slot: Slot, request: bytes, began: float, timeout_s: float, *, idempotent: bool
     ) -> AgentMessage:
         """Wait for room in the key's window, and repeat the request until the slot has its next owner."""
-        timeout_s = self._time_for(began, timeout_s)
+        timeout_s = self._limit_timeout(began, timeout_s)
         deadline = began + timeout_s
         size = len(request) + REQUEST_BYTES
         if not await self._acquire(key, size, deadline):
-            raise self._no_answer(key, timeout_s)
+            raise self._timeout_error(key, timeout_s)
         try:
             while (left_s := deadline - self._clock()) > 0:
                 if self._is_closed:
@@ -220,7 +222,7 @@ class KeyedAgents:
                         pass
                     except NetworkError as error:
                         if not (idempotent and _is_lost(error)):
-                            raise self._explained(error, key, target, timeout_s) from None
+                            raise self._reword_error(error, key, target, timeout_s) from None
                     else:
                         if answer.payload[0] == HERE:
                             answer.payload = answer.payload[1:]
@@ -231,16 +233,16 @@ class KeyedAgents:
                         await changed.wait()
         finally:
             self._release(key, size)
-        raise self._no_answer(key, timeout_s)
+        raise self._timeout_error(key, timeout_s)
 
-    def _time_for(self, began: float, timeout_s: float) -> float:
+    def _limit_timeout(self, began: float, timeout_s: float) -> float:
         """Limit a timeout to the remaining time of the handler or ``stop()`` that makes the request."""
         inherited = DEADLINE.get()
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
     def _fail_if_unservable(self, key: str, slot: Slot) -> None:
         """Raise an error if it is pointless for an undelivered request to keep waiting for the key's next owner."""
-        if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
+        if self._store.absence and self._clock() - self._outage_began_at >= ABSENT_S:
             raise MinorityPartition(
                 f"the request was not delivered to {AgentKey(self.name, key)}: {self._store.absence}"
             )
@@ -248,7 +250,9 @@ class KeyedAgents:
         is_own = slot.owner == self._own_agent.agent_id
         # A draining node waits for its agents to finish, so an agent that waits here would block the drain.
         blocks_drain = self._ask_host_for_slots() and turn is not None and not turn.is_over
-        if (self._is_closing and is_own) or ((blocks_drain or self._is_leaving) and not self._is_offered):
+        is_owner_closing = self._is_closing and is_own
+        needs_other_host = blocks_drain or self._is_leaving
+        if is_owner_closing or (needs_other_host and not self._has_available_host):
             raise PeerLost(
                 f"the request was not delivered to {AgentKey(self.name, key)}: this node is draining or shutting "
                 "down, and no other node has taken over the key"
@@ -262,7 +266,7 @@ class KeyedAgents:
         return self._host.is_draining and not self._host.keeps_last_slots
 
     @property
-    def _is_offered(self) -> bool:
+    def _has_available_host(self) -> bool:
         """Whether any host is alive and not draining, and so can take over slots."""
         entries = (host.entry for host in self._table.hosts.values())
         return any(not entry.is_draining and not self._table.is_gone(entry.process) for entry in entries)
@@ -277,8 +281,8 @@ class KeyedAgents:
 
     async def _acquire(self, key: str, size: int, deadline: float) -> bool:
         """Take room in the window of a key, in the order of the calls. Returns False if the deadline comes first."""
-        if (used := self._open.get(key, 0)) < KEY_WINDOW_BYTES:
-            self._open[key] = used + size
+        if (used := self._window_used.get(key, 0)) < KEY_WINDOW_BYTES:
+            self._window_used[key] = used + size
             return True
         admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         queue = self._queued.setdefault(key, OrderedDict())
@@ -297,7 +301,7 @@ class KeyedAgents:
         return True
 
     def _release(self, key: str, size: int) -> None:
-        self._admit(key, self._open.pop(key) - size)
+        self._admit(key, self._window_used.pop(key) - size)
 
     def _admit(self, key: str, used: int) -> None:
         """Admit queued requests to a key's window, of which ``used`` bytes are still in use."""
@@ -310,11 +314,12 @@ class KeyedAgents:
             if not queue:
                 del self._queued[key]
         if used:
-            self._open[key] = used
+            self._window_used[key] = used
 
     # -- deadlocks -----------------------------------------------------------------------------------------------------
 
     async def _send_probe(self, probe: DeadlockProbe) -> Cycle:
+        """Send a deadlock probe to the owner of its key. Returns the cycle that it finds, or an empty list."""
         target = self._slots[slot_of(probe.key.encode())].target
         host = self._table.host_of(target)
         if host is None or not host.entry.takes_probes:
@@ -329,19 +334,21 @@ class KeyedAgents:
 
     # -- errors --------------------------------------------------------------------------------------------------------
 
-    def _explained(self, error: NetworkError, key: str, target: int, timeout_s: float) -> NetworkError:
+    def _reword_error(self, error: NetworkError, key: str, target: int, timeout_s: float) -> NetworkError:
         """Reword an error, so that it names the keyed agent instead of the id of the agent that hosts all keys."""
         if isinstance(error, RequestTimeout):
-            return self._no_answer(key, timeout_s)
+            return self._timeout_error(key, timeout_s)
         if isinstance(error, NotJoined):
             return NotJoined(f"this node has left the mesh: join again, and call keyed({self.name!r}) again")
         if len(error.args) == 1:
             text = re.sub(rf"\bagent {target}\b", lambda _: str(AgentKey(self.name, key)), str(error))
             text = re.sub(rf"\bagent {self._own_agent.agent_id}\b", "a caller", text)
-            error.args = (f"{text}; {self._store.absence}" if self._store.absence and _is_lost(error) else text,)
+            if self._store.absence and _is_lost(error):
+                text = f"{text}; {self._store.absence}"
+            error.args = (text,)
         return error
 
-    def _no_answer(self, key: str, timeout_s: float) -> RequestTimeout:
+    def _timeout_error(self, key: str, timeout_s: float) -> RequestTimeout:
         agent = AgentKey(self.name, key)
         within = f"within {round(timeout_s, 3) or timeout_s:g} s"
         if self._store.absence:
@@ -352,11 +359,9 @@ class KeyedAgents:
             return RequestTimeout(
                 f"no node that hosts the keyed agents {self.name!r} took ownership of the key {key!r} {within}"
             )
-        others = (
-            "; other requests from this node are also queued for that agent"
-            if self._open.get(key, 0) >= KEY_WINDOW_BYTES
-            else ""
-        )
+        others = ""
+        if self._window_used.get(key, 0) >= KEY_WINDOW_BYTES:
+            others = "; other requests from this node are also queued for that agent"
         return RequestTimeout(f"{agent} on {node} did not answer {within}{others}")
 
     # -- the table -----------------------------------------------------------------------------------------------------
@@ -369,10 +374,14 @@ class KeyedAgents:
     def node_of(self, key: str) -> str | None:
         """The node that answers requests for a key now, as far as this node knows."""
         host = self._table.host_of(self._slots[slot_of(_encoded(key))].owner)
-        return None if host is None else host.entry.process.partition(" ")[0]
+        return None if host is None else host.entry.node_id
 
     async def begin(self, agent: Agent, *, is_resting: bool) -> None:
-        """Internal. Follow the table and offer the agents, whose requests use ``agent``. Raises ``Refused``."""
+        """Internal. Start to watch the table of slots, and register this node as a host if it has a factory.
+
+        ``agent`` sends and receives the requests of all keys. ``is_resting`` means that the node is draining, and takes
+        no slots. Raises ``Refused``.
+        """
         self._agent = agent
         self._store.on_absence.append(self._on_absence)
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -390,9 +399,10 @@ class KeyedAgents:
         await known
 
     def _on_absence(self, absence: str) -> None:
-        if not self._was_absent:
-            self._absent_since = self._clock()
-        self._was_absent = bool(absence)
+        """Track outages of the Raft store. ``absence`` says why the store is unavailable, or is "" if it is back."""
+        if not self._is_in_outage:
+            self._outage_began_at = self._clock()
+        self._is_in_outage = bool(absence)
 
     def _reconcile(self) -> None:
         if self._host is not None:

@@ -63,7 +63,7 @@ class KeyedHost:
         self._ttl_s = ttl_s
         self._has_ended = has_ended
         self._name = table.name
-        self._own = entry.agent_id
+        self._agent_id = entry.agent_id
         self._term: Lock | None = None
         self._adaptive_lease: AdaptiveLease | None = None
         self._validities = LeaseValidityTable(table.name, store)
@@ -172,7 +172,7 @@ class KeyedHost:
         table = self._table
         term = self._term
         adaptive_lease = self._adaptive_lease
-        own = self._own
+        own = self._agent_id
         for number, slot in enumerate(table.slots):
             if slot.owner != own:
                 self._runner.drop(number)
@@ -186,26 +186,36 @@ class KeyedHost:
             self._is_announcing = True
             self._spawn(partial(self._announce, term, adaptive_lease), ())
         self._follow_plan(term, own_host)
-        for host in table.outdated_hosts.values():
-            has_slots = any(slot.owner and slot.lease == host.lease for slot in table.slots)
-            if has_slots and not self.is_draining and host.lease not in self._revoking:
-                self._revoking.add(host.lease)
-                self._spawn(partial(self._evict, host), ())
+        self._evict_outdated_hosts()
         # A host may have died before its entry arrived, or before this node became responsible for removing it.
         self.nodes_changed()
 
-    def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
-        """Claim the free slots that the plan assigns to this node, serve its own slots, and hand over the surplus."""
+    def _evict_outdated_hosts(self) -> None:
+        for host in self._table.outdated_hosts.values():
+            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
+            if has_slots and not self.is_draining and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._spawn(partial(self._evict, host), ())
+
+    def _plan_moves(self) -> dict[int, int]:
+        """Return the next owner of each slot that must move."""
         table = self._table
-        own = self._own
-        to_claim = []
-        just_claimed = []
         moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
         # If all hosts are draining, the plan frees every slot. During its grace period, this node keeps its slots
         # instead, and also claims the free ones if a request needs them.
         if self.keeps_last_slots and all(host.entry.is_draining for host in table.hosts.values()):
-            wanted = table.slots if self._needs_free_slots else ()
-            moves = {number: own for number, slot in enumerate(wanted) if not slot.owner}
+            if not self._needs_free_slots:
+                return {}
+            return {number: self._agent_id for number, slot in enumerate(table.slots) if not slot.owner}
+        return moves
+
+    def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
+        """Claim the free slots that the plan assigns to this node, serve its own slots, and hand over the surplus."""
+        table = self._table
+        own = self._agent_id
+        to_claim = []
+        just_claimed = []
+        moves = self._plan_moves()
         self._moves = moves
         for number, slot in enumerate(table.slots):
             # A slot that is attached to an earlier lease of this node may belong to another node by now.
@@ -240,7 +250,7 @@ class KeyedHost:
         """Take free slots. If another node is quicker, this has no effect, and the table shows the owner."""
         keys = [self._table.key_of(number) for number in numbers]
         free = tuple(Compare(key, CompareTarget.VERSION, Relation.EQUAL, 0) for key in keys)
-        puts = tuple(Put(key, b"%d" % self._own, lease) for key in keys)
+        puts = tuple(Put(key, b"%d" % self._agent_id, lease) for key in keys)
         try:
             await self._store.transact(Txn(free, puts), ANSWER_S)
         except NetworkError as error:
@@ -262,10 +272,10 @@ class KeyedHost:
         is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_draining)
         if not is_vacant or number not in self._moves:
             return
-        to = self._moves[number]
-        host = self._table.host_of(to)
+        next_owner = self._moves[number]
+        host = self._table.host_of(next_owner)
         is_own = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision)
-        operation: Operation = Delete(key) if host is None else Put(key, b"%d" % to, host.lease)
+        operation: Operation = Delete(key) if host is None else Put(key, b"%d" % next_owner, host.lease)
         while True:
             try:
                 await self._store.transact(Txn((is_own,), (operation,)), ANSWER_S)
@@ -281,7 +291,7 @@ class KeyedHost:
                 await asyncio.sleep(RETRY_S)
         # The table may not show the change yet, but this node must not use the slot any more.
         if slot.revision == revision:
-            slot.owner = to
+            slot.owner = next_owner
 
     # -- other hosts ---------------------------------------------------------------------------------------------------
 
@@ -290,12 +300,14 @@ class KeyedHost:
         hosts = self._table.hosts.values()
         term = self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
-        first = min(living, key=lambda host: host.since, default=None)
-        if term is not None and first is not None and first.entry.process == self._entry.process:
-            for host in hosts:
-                if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
-                    self._revoking.add(host.lease)
-                    self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
+        oldest = min(living, key=lambda host: host.since, default=None)
+        is_oldest = oldest is not None and oldest.entry.process == self._entry.process
+        if term is None or not is_oldest:
+            return
+        for host in hosts:
+            if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 
     async def _evict(self, host: RegisteredHost) -> None:
         """Free the slots that a host of an earlier version has claimed, and will never serve."""

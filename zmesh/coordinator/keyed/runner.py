@@ -115,6 +115,7 @@ class RunningKey:
 
     def __init__(self, name: AgentKey, data: bytes, slot: ServedSlot) -> None:
         self.name = name
+        # The key in its encoded form, under which ``slot.keys`` holds this object.
         self.data = data
         self.slot = slot
         self.agent: KeyedAgent | None = None
@@ -122,10 +123,11 @@ class RunningKey:
         self.turn: Turn | None = None
         # If this is set, the agent stops after its current turn.
         self.is_ending = False
+        # The queued requests. Each future gets its turn, or None if the sender must retry.
         self.waiting: OrderedDict[asyncio.Future[Turn | None], AgentMessage] | None = None
 
 
-def _served(answer: object) -> bytes:
+def _encode_answer(answer: object) -> bytes:
     """Encode the result of an agent."""
     if answer is None:
         return SERVED
@@ -134,12 +136,12 @@ def _served(answer: object) -> bytes:
     return SERVED + answer
 
 
-async def _awaited(result: Any) -> object:
+async def _await_if_needed(result: Any) -> object:
     return await result if inspect.isawaitable(result) else result
 
 
-async def _stopped(agent: Any) -> None:
-    await _awaited(agent.stop())
+async def _call_stop(agent: Any) -> None:
+    await _await_if_needed(agent.stop())
 
 
 class KeyedRunner:
@@ -164,6 +166,7 @@ class KeyedRunner:
         self._request_clock = runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
+        # During a burst, these futures hold back the turns that are ready to start.
         self._starting: deque[asyncio.Future[None]] = deque()
         # This counts the turns that are running ``stop()``.
         self._stopping = 0
@@ -209,7 +212,10 @@ class KeyedRunner:
         term = self._term
         # The fast path below needs an idle agent, an open slot, and a lease that is known to be valid.
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
-            return self.answer_with(message, key, None) if key else self._answer_probe(message.payload)
+            if not key:
+                return self._answer_probe(message.payload)
+            return self.answer_with(message, key, None)
+
         running.used_at = now
         try:
             result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
@@ -220,7 +226,7 @@ class KeyedRunner:
             return SERVED + result
         if result is None:
             return SERVED
-        work = result if inspect.iscoroutine(result) else _awaited(result)
+        work = result if inspect.iscoroutine(result) else _await_if_needed(result)
         return self._take_turn(running, self._begin_turn(running, message, now), work, term)
 
     def agent_of(self, key: bytes) -> KeyedAgent | None:
@@ -237,7 +243,7 @@ class KeyedRunner:
         if running.is_ending:
             return None
         running.used_at = now
-        return self._agent(running)
+        return self._get_or_create_agent(running)
 
     def _add_key(self, key: bytes, slot: ServedSlot) -> RunningKey:
         running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
@@ -267,7 +273,11 @@ class KeyedRunner:
                 held_until = term.held_until
                 if self._clock() < held_until:
                     self._held_until = held_until
-                    work = self._handled(running, message) if handle is None else handle(self._agent(running))
+                    work: Coroutine[Any, Any, object]
+                    if handle is None:
+                        work = self._call_handler(running, message)
+                    else:
+                        work = handle(self._get_or_create_agent(running))
                     return await self._take_turn(running, turn, work, term)
                 if term.is_lost or self._store.absence:
                     break
@@ -326,11 +336,11 @@ class KeyedRunner:
                 self._end_turn(running, turn)
             raise
 
-    async def _handled(self, running: RunningKey, message: AgentMessage) -> object:
-        result = self._agent(running).handle(message)
+    async def _call_handler(self, running: RunningKey, message: AgentMessage) -> object:
+        result = self._get_or_create_agent(running).handle(message)
         return await result if inspect.isawaitable(result) else result
 
-    def _agent(self, running: RunningKey) -> KeyedAgent:
+    def _get_or_create_agent(self, running: RunningKey) -> KeyedAgent:
         """Return the agent of a key, which the first call creates."""
         if running.agent is not None:
             return running.agent
@@ -355,7 +365,7 @@ class KeyedRunner:
     async def _take_turn(self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock) -> bytes:
         """Run a handler under the lease, and encode its answer."""
         try:
-            return _served(await turn.run(LeasedWork(work, term)))
+            return _encode_answer(await turn.run(LeasedWork(work, term)))
         except (asyncio.CancelledError, TurnAbandoned) as error:
             is_cut_off = term.is_lost or running.slot.fence is None
             if not (is_cut_off or turn.is_interrupted or turn.is_abandoned):
@@ -441,28 +451,30 @@ class KeyedRunner:
                 turn = self._begin_turn(running, None, self._clock())
                 turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
                 self._stopping += 1
-                self._tasks.spawn(self._stop(running, turn, agent), f"stop of {self._name}")
+                self._tasks.spawn(self._run_stop_turn(running, turn, agent), f"stop of {self._name}")
                 return
         while running.waiting and running.slot.is_open:
             granted, message = running.waiting.popitem(last=False)
             if not granted.done():
                 granted.set_result(self._begin_turn(running, message, self._clock()))
                 return
-        if running.agent is None and not running.waiting and running.slot.keys.get(running.data) is running:
+        is_unused = running.agent is None and not running.waiting
+        if is_unused and running.slot.keys.get(running.data) is running:
             del running.slot.keys[running.data]
 
     # -- the end of agents ---------------------------------------------------------------------------------------------
 
-    def _end(self, running: RunningKey) -> None:
+    def _end_agent(self, running: RunningKey) -> None:
         """End the agent of a key after its present turn."""
         running.is_ending = True
         self._advance(running)
 
-    async def _stop(self, running: RunningKey, turn: Turn, agent: object) -> None:
+    async def _run_stop_turn(self, running: RunningKey, turn: Turn, agent: object) -> None:
+        """Run the agent's ``stop()`` as its last turn, and report its errors."""
         left_s = (turn.ends_at or 0.0) - self._clock()
         DEADLINE.set(self._request_clock() + left_s - min(SAVE_S, left_s / 2))
         try:
-            await turn.run(_stopped(agent))
+            await turn.run(_call_stop(agent))
         except TurnAbandoned:
             pass
         except (Exception, asyncio.CancelledError) as error:
@@ -483,11 +495,12 @@ class KeyedRunner:
             await asyncio.sleep(self._idle_s / IDLE_CHECKS)
             before = self._clock() - self._idle_s
             for slot in self._slots:
-                for running in [each for each in slot.keys.values() if each.used_at <= before]:
+                idle_keys = [running for running in slot.keys.values() if running.used_at <= before]
+                for running in idle_keys:
                     while self._stopping >= MAX_IDLE_STOPS:  # noqa: ASYNC110  # rare, and nobody waits for it
                         await asyncio.sleep(WATCH_S / 10)
                     if running.used_at <= before and running.turn is None:
-                        self._end(running)
+                        self._end_agent(running)
 
     async def _end_hung(self) -> None:
         """Abandon turns that are past their deadline. Time in which this process was suspended does not count."""
@@ -505,6 +518,7 @@ class KeyedRunner:
                     if turn.message is not None and turn.message.is_cancelled:
                         turn.end_by(now + self._stop_s)
                 elif late_s > WATCH_S:
+                    # The sleep ended far too late, so the process was suspended. Extend the deadline.
                     turn.ends_at += late_s
                 elif now >= turn.ends_at:
                     self._abandon(running, turn)
@@ -528,6 +542,7 @@ class KeyedRunner:
         self._incidents.report(kind, source=f"{self._name}/{running.name.key}", reason=f"{running.name} {what}")
 
     def _interrupt(self, turns: Iterable[Turn]) -> None:
+        """Cancel the handlers among these turns. A turn without a message runs ``stop()``, and may finish."""
         for turn in turns:
             if turn.message is not None:
                 turn.end_by(self._clock() + INTERRUPT_S)
@@ -557,7 +572,7 @@ class KeyedRunner:
         self._interrupt(self._turns_of(slot))
         for running in list(slot.keys.values()):
             self._reject_waiting(running)
-            self._end(running)
+            self._end_agent(running)
 
     def _reject_waiting(self, running: RunningKey) -> None:
         while running.waiting:
@@ -581,10 +596,12 @@ class KeyedRunner:
         try:
             while is_wanted():
                 slot.is_open = False
-                if is_quiet := await self._become_quiet(slot, pause_s):
+                is_quiet = await self._become_quiet(slot, pause_s)
+                if is_quiet:
+                    # No handler is running. Stop the agents, and wait for their ``stop()`` turns.
                     pause_s = max(pause_s, STOPS_PAUSE_S)
                     for running in list(slot.keys.values()):
-                        self._end(running)
+                        self._end_agent(running)
                     if await self._become_quiet(slot, pause_s):
                         self.drop(number)
                         return True

@@ -105,11 +105,14 @@ class Turn:
         self.is_interrupted = False
         self.is_abandoned = False
         self.is_over = False
+        # The open requests that the agent has made in this turn, as an ordered set.
         self.waits: dict[Wait, None] = {}
+        # The probes that this turn has followed, each identified by its first agent and its number.
         self._seen: set[tuple[AgentKey, int]] | None = None
         self._steps: Generator[Any, Any, Any] | None = None
 
     def __await__(self) -> Generator[Any, Any, Any]:
+        """Drive the agent's coroutine like ``await``, but stop resuming it once the turn is abandoned."""
         steps = self._steps
         error = None
         if steps is None or self.is_abandoned:
@@ -213,7 +216,8 @@ class Wait:
         loop = asyncio.get_running_loop()
         pause_s = PROBE_S
         while self._is_open:
-            await self.probe(int(loop.time() * 1e6), [])
+            # The time in microseconds gives each probe a new number.
+            await self.probe(number=int(loop.time() * 1e6), path=[])
             pause_s *= PROBE_GROWTH
             await asyncio.sleep(pause_s)
 
