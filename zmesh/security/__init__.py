@@ -6,7 +6,8 @@ authority's later decisions, such as revocations and policies, are signed *rulin
 on. All of this is kept in a key directory on each machine, which ``Keystore`` opens.
 
     api.py                 the public names of this package
-    keystore.py            ``Keystore``: the key directory, and the identities of this machine's nodes
+    keystore.py            ``Keystore``: the key directory
+    node_identities.py     the names, keys and locks of this machine's nodes
     founding.py            creates a mesh at a node's first start
     rulings_file.py        the encoding of rulings, and the file that has them
     inventory_file.py      the file of known machines and invitations

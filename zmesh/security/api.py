@@ -32,16 +32,8 @@ from zmesh.security.crypto.pairing_code import parse_code
 from zmesh.security.crypto.sealing import Unsealed
 from zmesh.security.crypto.tls_certificates import WebAuthority
 from zmesh.security.encryption_at_rest import EncryptedFiles
-from zmesh.security.keystore import (
-    RENEW_AHEAD_MS,
-    Claim,
-    IdentityLock,
-    Keystore,
-    RunningNode,
-    StateFiles,
-    StoredNode,
-    default_node_name,
-)
+from zmesh.security.keystore import RENEW_AHEAD_MS, Claim, Keystore
+from zmesh.security.node_identities import IdentityLock, RunningNode, StateFiles, StoredNode, default_node_name
 from zmesh.security.policy.diff import compare_policies
 from zmesh.security.policy.enforcer import NodePolicy, PolicyStatus, Refusal
 from zmesh.security.policy.parser import PolicyError, PolicyProblem, read_policy

@@ -94,16 +94,17 @@ class Credentials:
     def note_request(self, request: Any) -> None:
         """Remember the credentials in the headers, the URL and the body of a ``Request`` of httpx."""
         url = request.url
-        in_url = chain(_in_parameters(url.query), [url.userinfo, url.password.encode()])
-        self._of_heads = _most_recent(chain(_in_headers(request.headers.raw), in_url), self._of_heads)
-        self._of_bodies = _most_recent(_in_body(request.content), self._of_bodies)
+        in_url = chain(_find_in_parameters(url.query), [url.userinfo, url.password.encode()])
+        self._of_heads = _most_recent(chain(_find_in_headers(request.headers.raw), in_url), self._of_heads)
+        self._of_bodies = _most_recent(_find_in_body(request.content), self._of_bodies)
 
     def note_response(self, request: Any, headers: Headers, body: bytes) -> None:
         """Remember the credentials that a response grants. The body still has its ``Content-Encoding``."""
+        # Decompress the body with the library that has made the request, which is already imported.
         httpx = sys.modules[type(request).__module__.partition(".")[0]]
         with suppress(httpx.DecodingError):
             body = httpx.Response(200, headers=headers, content=body).content
-        self._of_bodies = _most_recent(chain(_in_headers(headers), _in_body(body)), self._of_bodies)
+        self._of_bodies = _most_recent(chain(_find_in_headers(headers), _find_in_body(body)), self._of_bodies)
 
     def may_be_in_response(self, request: Any, headers: Iterable[tuple[bytes, bytes]], body: bytearray) -> bool:
         """Whether a response may grant a credential, or repeats one that was sent. In doubt, the answer is yes.
@@ -111,7 +112,7 @@ class Credentials:
         Cookies do not count, because servers set them in responses of every kind, and they are easy to separate.
         """
         headers = [(name, value) for name, value in headers if name.lower() != b"set-cookie"]
-        head = b"".join(b"%s: %s\n" % each for each in headers)
+        head = b"".join(b"%s: %s\n" % header for header in headers)
         response = head + body
         return bool(
             # RFC 6749, section 5.1, requires this directive in every response that has a token.
@@ -119,7 +120,8 @@ class Credentials:
             or _LOGIN_PATH.search(request.url.path.lower())
             or _FIELD.search(request.content[:MAX_LOGIN_BYTES].lower())
             or _FIELD.search(response.lower())
-            or _most_recent(chain(_in_headers(headers), _in_body(body)), ())
+            # The response has a value that would be masked, or repeats a known credential.
+            or _most_recent(chain(_find_in_headers(headers), _find_in_body(body)), ())
             or any(word in response for word in self._of_heads + self._of_bodies)
         )
 
@@ -162,9 +164,11 @@ class Credentials:
 
     def mask_error(self, error: BaseException | None) -> list[tuple[BaseException, tuple[Any, ...]]]:
         """Mask the arguments of an exception and of its causes. Return those that changed, with their old arguments."""
+        if not (self._of_heads or self._of_bodies):
+            return []
         changed = []
-        for cause in causes_of(error) if self._of_heads or self._of_bodies else ():
-            masked = tuple(self.mask(each) if type(each) in (str, bytes) else each for each in cause.args)
+        for cause in causes_of(error):
+            masked = tuple(self.mask(arg) if type(arg) in (str, bytes) else arg for arg in cause.args)
             if masked != cause.args:
                 changed.append((cause, cause.args))
                 # The exception may be a frozen dataclass.
@@ -213,7 +217,9 @@ def _looks_random(value: bytes) -> bool:
     for run in re.findall(rb"[A-Za-z0-9]{12,}", value):
         # The parts of "QuarterlyReport2026" are long. Those of a random string have two or three characters on average.
         parts = re.findall(rb"[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)
-        if len(run) / len(parts) < 4 or (not run.isdigit() and re.search(rb"[0-9a-fA-F]{16}", run)):
+        if len(run) / len(parts) < 4:
+            return True
+        if not run.isdigit() and re.search(rb"[0-9a-fA-F]{16}", run):
             return True
     return False
 
@@ -228,7 +234,7 @@ def _is_credential(name: bytes, value: bytes) -> bool:
     return _may_name_credential(name) and bool(_CERTAIN_NAME.search(name) or _looks_random(value))
 
 
-def _in_parameters(text: bytes, *, are_cookies: bool = False) -> Iterator[bytes]:
+def _find_in_parameters(text: bytes, *, are_cookies: bool = False) -> Iterator[bytes]:
     """Yield each suspicious ``name=value`` pair. For a credential, also yield the value alone, raw and decoded."""
     for match in _PARAMETER.finditer(text):
         # A form may have a nested name, such as ``user[password]``.
@@ -241,28 +247,29 @@ def _in_parameters(text: bytes, *, are_cookies: bool = False) -> Iterator[bytes]
                 yield from (value, decoded, unquote_to_bytes(value.replace(b"+", b" ")))
 
 
-def _in_headers(headers: Headers) -> Iterator[bytes]:
+def _find_in_headers(headers: Headers) -> Iterator[bytes]:
     for name, value in headers:
         if name.lower() == b"set-cookie":
             value = value.partition(b";")[0]
-        yield from _in_parameters(value, are_cookies=name.lower().endswith(b"cookie"))
+        yield from _find_in_parameters(value, are_cookies=name.lower().endswith(b"cookie"))
         for word in _WORD.findall(value):
             # A value that ends with a line feed is usually a key from a file, whatever its name is.
             if value != value.strip() or _is_credential(name, word):
                 yield word.rstrip(b",;")
 
 
-def _in_body(body: bytes | bytearray) -> Iterator[bytes]:
+def _find_in_body(body: bytes | bytearray) -> Iterator[bytes]:
     """Yield the credentials in a body: in a form, in the queries of URLs, and in JSON, XML or multipart fields."""
-    is_long = len(body) > 2 * MAX_SEARCHED_BYTES
-    text = bytes(body[:MAX_SEARCHED_BYTES] + b"\n" + body[-MAX_SEARCHED_BYTES:] if is_long else body)
+    if len(body) > 2 * MAX_SEARCHED_BYTES:
+        body = body[:MAX_SEARCHED_BYTES] + b"\n" + body[-MAX_SEARCHED_BYTES:]
+    text = bytes(body)
     # The text of a prompt or of a reply may have source code, such as ``key=len``, which is no form.
     is_form = re.fullmatch(rb"[\w.%-]+=\S*\s*", text) is not None
     queries = [text]
     if not is_form:
         queries = re.findall(rb"\?[\w.%-]+=[^\s\"<]*", text.replace(b"\\u0026", b"&"))
     for parameters in queries:
-        yield from _in_parameters(parameters)
+        yield from _find_in_parameters(parameters)
     for name, value in chain.from_iterable(pattern.findall(text) for pattern in _BODY_FIELDS):
         # A field named "signature" is skipped, because language models use it to sign their reasoning.
         if _is_credential(name, value) and not name.lower().endswith(b"signature"):

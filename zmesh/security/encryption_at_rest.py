@@ -23,6 +23,7 @@ from zmesh.base.sqlite.encryption import (
     KEY_VARIABLE,
     MARK,
     VERSION,
+    StorageKey,
     check_driver,
     check_mark,
     encrypted_line,
@@ -58,26 +59,7 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
     ``JournalError``, ``UsageError``.
     """
     check_driver()
-    key = read_key(directory)
-    file = key_file(directory)
-    if key is None and file != directory / KEY:
-        raise UsageError(
-            f"there is no key in {file} ({KEY_VARIABLE}): generate one with `openssl rand -hex {KEY_BYTES}`"
-        )
-    # An encrypted line of the audit log shows that a key is already in use, even if the mark file was lost. The present
-    # key must be able to decrypt that line.
-    line = encrypted_line(directory)
-    if key is not None and line and not LineBox(key).open([line])[0] and not (directory / MARK).exists():
-        raise KeystoreError(
-            f"the files in {directory} are not encrypted with the key in {file}: restore the correct key"
-        )
-    if key is None and (line or (directory / MARK).exists()):
-        raise KeystoreError(f"the files in {directory} are encrypted, but the key is missing: restore it")
-    if key is None:
-        write_private(directory / KEY, f"{os.urandom(KEY_BYTES).hex()}\n".encode())
-        key = read_key(directory)
-    if key is None:
-        raise KeystoreError(f"the key {directory / KEY} has just been removed: restore it")
+    key = _load_or_create_key(directory)
     if not (directory / MARK).exists():
         mark = {"version": VERSION, "key_id": key.key_id}
         write_private(directory / MARK, json.dumps(mark).encode())
@@ -92,7 +74,36 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
         except (JournalError, OSError, sqlite3.Error) as error:
             remaining.append(f"{path}: {error}")
     AuditFiles(directory).encrypt()
-    return EncryptedFiles(str(file), key.key_id, tuple(done), tuple(remaining))
+    return EncryptedFiles(str(key_file(directory)), key.key_id, tuple(done), tuple(remaining))
+
+
+def _load_or_create_key(directory: Path) -> StorageKey:
+    """Return the key to encrypt with. A new key is created only if nothing is encrypted yet."""
+    key = read_key(directory)
+    file = key_file(directory)
+    if key is None and file != directory / KEY:
+        raise UsageError(
+            f"there is no key in {file} ({KEY_VARIABLE}): generate one with `openssl rand -hex {KEY_BYTES}`"
+        )
+    # An encrypted line of the audit log shows that a key is already in use, even if the mark file was lost. The present
+    # key must be able to decrypt that line.
+    line = encrypted_line(directory)
+    if key is not None:
+        is_wrong_key = line and LineBox(key).open([line]) == [b""]
+        # If the mark file exists, ``check_key`` reports a wrong key.
+        if is_wrong_key and not (directory / MARK).exists():
+            raise KeystoreError(
+                f"the files in {directory} are not encrypted with the key in {file}: restore the correct key"
+            )
+        return key
+
+    if line or (directory / MARK).exists():
+        raise KeystoreError(f"the files in {directory} are encrypted, but the key is missing: restore it")
+    write_private(directory / KEY, f"{os.urandom(KEY_BYTES).hex()}\n".encode())
+    key = read_key(directory)
+    if key is None:
+        raise KeystoreError(f"the key {directory / KEY} has just been removed: restore it")
+    return key
 
 
 def check_key(directory: Path) -> None:

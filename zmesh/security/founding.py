@@ -20,7 +20,8 @@ def create_mesh_if_needed(config: NetworkConfig) -> str | None:
     """
     if config.join is not None or config.client:
         return None
-    if not Keystore(config.home, config.mesh_name).ensure(now_ms()):
+    was_created = Keystore(config.home, config.mesh_name).ensure(now_ms())
+    if not was_created:
         return None
     join = os.environ.get("ZMESH_JOIN")
     if join is not None and not join.strip():

@@ -48,8 +48,8 @@ class MachineEntry(Struct, frozen=True, array_like=True):
 
     def joined(self, other: MachineEntry) -> MachineEntry:
         """Merge two entries of one machine: the newest certificate, the latest contact, and the first admission."""
-        certified = max(self, other, key=lambda each: (each.issued_ms, each.not_after_ms, each.certificate))
-        heard = max(self, other, key=lambda each: (each.contact_ms, each.software))
+        certified = max(self, other, key=lambda entry: (entry.issued_ms, entry.not_after_ms, entry.certificate))
+        heard = max(self, other, key=lambda entry: (entry.contact_ms, entry.software))
         return MachineEntry(
             self.name,
             self.holder,
@@ -113,11 +113,11 @@ def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords
             machines[key] = machine if known is None else known.joined(machine)
         for invitation in part.invitations:
             invitations[invitation.label] = invitations.get(invitation.label, invitation).joined(invitation)
-    kept = sorted(machines.values(), key=lambda each: max(each.contact_ms, each.issued_ms))[-MAX_ENTRIES:]
-    recent = [each for each in invitations.values() if each.expires_ms + REMEMBER_MS > now_ms]
+    kept = sorted(machines.values(), key=lambda entry: max(entry.contact_ms, entry.issued_ms))[-MAX_ENTRIES:]
+    recent = [entry for entry in invitations.values() if entry.expires_ms + REMEMBER_MS > now_ms]
     return InventoryRecords(
-        tuple(sorted(kept, key=lambda each: (each.name, each.holder))),
-        tuple(sorted(recent, key=lambda each: (each.made_ms, each.label))[-MAX_ENTRIES:]),
+        tuple(sorted(kept, key=lambda entry: (entry.name, entry.holder))),
+        tuple(sorted(recent, key=lambda entry: (entry.made_ms, entry.label))[-MAX_ENTRIES:]),
     )
 
 
@@ -164,7 +164,7 @@ class InventoryFile:
         lock.acquire(LOCK_TIMEOUT_S)
         try:
             before = self.read()
-            kept = tuple(each for each in before.machines if (each.name, each.holder) not in machines)
+            kept = tuple(entry for entry in before.machines if (entry.name, entry.holder) not in machines)
             if len(kept) < len(before.machines):
                 save(self._path, InventoryRecords(kept, before.invitations))
         finally:

@@ -45,20 +45,20 @@ class Reach(Struct, frozen=True):
         return not self.unreached
 
     def without(self, names: Collection[str], cause: Cause, detail: str) -> Reach:
-        """The same, but none of these nodes counts as reached."""
+        """Return a copy in which these nodes have moved from ``reached`` to ``unreached``, for the given cause."""
         failed = (Unreached(name, cause, detail) for name in self.reached if name in names)
         return Reach(tuple(name for name in self.reached if name not in names), (*self.unreached, *failed))
 
     def shortfall(self) -> str:
         """A sentence that names the machines that were not reached, with the reasons; "" if there are none."""
         names: dict[str, list[str]] = {}
-        for each in self.unreached:
-            names.setdefault(each.detail, []).append(each.node_id)
+        for node in self.unreached:
+            names.setdefault(node.detail, []).append(node.node_id)
         return "; ".join(f"{some_of(found)} ({detail})" for detail, found in names.items())
 
 
 @exported_from("zmesh.security")
 def some_of(names: list[str] | tuple[str, ...]) -> str:
-    """The first names, and the number of the others."""
+    """Join names for a message. A long list is cut short, and ends with "and 5 more", for example."""
     more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more

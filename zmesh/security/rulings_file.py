@@ -134,7 +134,7 @@ class RulingsFile(StoredRecord):
     rulings: tuple[bytes, ...] = ()
 
 
-def _damaged(violation: ProtocolViolation) -> None:
+def _raise_corrupt_file(violation: ProtocolViolation) -> None:
     raise KeystoreError(
         "the file of CA records (revocations and delegations) is corrupt: move it away, and other nodes will send "
         f"them again ({violation})"
@@ -151,9 +151,11 @@ class MembersFile(StoredRecord):
 
 @exported_from("zmesh.security")
 class Rulings:
-    """All rulings that this machine knows, and the newest policy. Thread-safe.
+    """The signed decisions of the mesh's CAs that this machine knows: all rulings, and the newest policy. Thread-safe.
 
-    Without a path, they are only kept in memory.
+    The object is an in-memory copy of a file that all processes of the machine share. ``merge`` verifies and adds what
+    a peer has sent, ``store`` writes the copy to the file, and ``refresh`` reads what other processes have written.
+    Without a path, nothing is stored.
     """
 
     def __init__(self, mesh_id: str, authority_public: bytes, path: Path | None = None) -> None:
@@ -169,7 +171,7 @@ class Rulings:
         """Internal."""
         # This maps each machine to the certificate that was last recorded for it.
         self._members: dict[str, bytes] = {}
-        self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
+        self._last_stamp: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
 
     def __reduce__(self) -> tuple[type[Rulings], tuple[str, bytes, Path | None]]:
@@ -207,6 +209,7 @@ class Rulings:
                     if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
                         given[amendment.about] = amendment.roles
                 elif signed.signer is None and ruling.standing is Standing.MEMBER and not is_amendment(ruling):
+                    # The root CA has declared this machine a plain member.
                     without_delegation.add(ruling.subject)
         return RoleChanges(given, frozenset(without_delegation))
 
@@ -222,7 +225,10 @@ class Rulings:
             return rulings if self.policy is None else (*rulings, self.policy.data)
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
-        """Internal. See ``RulingBook.objection``. The chain of a forgotten machine is refused too."""
+        """Internal. If a ruling makes this chain invalid, return the name that it excludes, and that ruling.
+
+        This extends ``RulingBook.objection`` to forgotten machines.
+        """
         if not len(self._book):
             return None
         with self._lock:
@@ -270,13 +276,14 @@ class Rulings:
             return ()
         _, ruling = found
         with self._lock:
-            return tuple(each.data for each in self._book if each.ruling is ruling)
+            return tuple(signed.data for signed in self._book if signed.ruling is ruling)
 
     def in_force(self) -> list[Ruling]:
         """For each key with rulings, the one that is in force, the oldest first."""
         with self._lock:
             keys = dict.fromkeys(signed.ruling.subject for signed in self._book)
-            found = [ruling for name in keys if (ruling := self._book.in_force(name)) is not None]
+            rulings = [self._book.in_force(subject) for subject in keys]
+        found = [ruling for ruling in rulings if ruling is not None]
         return sorted(found, key=lambda ruling: (ruling.at_ms, ruling.subject))
 
     def signed(self) -> list[SignedRuling]:
@@ -285,12 +292,12 @@ class Rulings:
             return list(self._book)
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
-        """Internal. See ``RulingBook.ruling_on``."""
+        """Internal. Return the ruling that is in force for these keys, if any."""
         with self._lock:
             return self._book.ruling_on(names)
 
     def next_number(self, keys: bytes) -> int:
-        """Internal. See ``RulingBook.next_number``."""
+        """Internal. Return the number that a new ruling about these keys needs to replace the earlier ones."""
         with self._lock:
             return self._book.next_number(keys)
 
@@ -380,7 +387,7 @@ class Rulings:
         except OSError:
             with explained("access", self._path):  # entered only here, because each sealed message calls this method
                 raise
-        return () if self._seen == _stamp(status) else self._read()
+        return () if self._last_stamp == _stamp(status) else self._read()
 
     def _read(self) -> tuple[bytes, ...]:
         if self._path is None or not is_there(self._path):
@@ -388,8 +395,8 @@ class Rulings:
         seen = _stamp(self._path.stat())  # taken before reading, since the file may be replaced meanwhile
         stored = load(self._path, RulingsFile)
         records = stored.rulings if stored is not None else ()
-        added = self.merge(records, _damaged) + self._restore_policy(records)
-        self._seen = seen
+        added = self.merge(records, _raise_corrupt_file) + self._restore_policy(records)
+        self._last_stamp = seen
         return added
 
     def _restore_policy(self, records: Iterable[bytes]) -> tuple[bytes, ...]:
@@ -414,7 +421,7 @@ class Rulings:
         try:
             self._read()  # changes that another process has stored meanwhile
             save(self._path, RulingsFile(self.data()))
-            self._seen = _stamp(self._path.stat())
+            self._last_stamp = _stamp(self._path.stat())
             # A failure is retried with the next ruling, and other machines have the history too.
             with suppress(KeystoreError):
                 self.history.store()

@@ -122,7 +122,10 @@ def _new_secret(*, is_key: bool) -> tuple[str, bytes]:
     # About one key pair in 3,000 is plain, so this choice costs 12 of the key's 256 bits.
     while True:
         secret = z85_encode(secrets.token_bytes(KEY_BYTES))
-        if PLAIN_KEY.fullmatch(secret) and PLAIN_KEY.fullmatch(public := curve_public_of(secret)):
+        if not PLAIN_KEY.fullmatch(secret):
+            continue
+        public = curve_public_of(secret)
+        if PLAIN_KEY.fullmatch(public):
             return secret.decode(), public
 
 
@@ -155,15 +158,27 @@ def _named(tokens: Sequence[Token], name: str) -> list[Token]:
     return found
 
 
+def _limit_overlap(tokens: list[Token], previous: Token, now_ms: int, end_ms: int) -> None:
+    """Let a token's previous secret expire exactly at ``end_ms``, and its older secrets no later than that.
+
+    A secret that has already expired is not revived.
+    """
+    for index, token in enumerate(tokens):
+        if token.name != previous.name or token.expires_ms <= now_ms:
+            continue
+        if token is previous or end_ms < token.expires_ms:
+            tokens[index] = replace(token, expires_ms=end_ms)
+
+
 def _append(tokens: list[Token], token: Token) -> None:
     """Add a new record. It replaces an earlier record of the same key."""
-    others = [each for each in tokens if token.made_ms < each.expires_ms and each.name != token.name]
+    others = [other for other in tokens if token.made_ms < other.expires_ms and other.name != token.name]
     for other in others:
         if other.digest == token.digest:
             raise UsageError(f"that key is already registered as {other.name!r}: renew or revoke that token")
     if len(others) >= MAX_TOKENS:
         raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
-    tokens[:] = [*(each for each in tokens if each.digest != token.digest), token]
+    tokens[:] = [*(other for other in tokens if other.digest != token.digest), token]
 
 
 @exported_from("zmesh.security")
@@ -189,7 +204,7 @@ class Tokens:
 
     def with_digest(self, digest: bytes, now_ms: int) -> Token | None:
         """Return the unexpired token with this ``Token.digest``, or None."""
-        self._fresh_until = 0.0
+        self._fresh_until = 0.0  # Bypass the cache.
         token = self.known().get(digest)
         return token if token is not None and now_ms < token.expires_ms else None
 
@@ -301,21 +316,13 @@ class Tokens:
                     raise UsageError(
                         f"the key of {name!r} stays the same, so there is no overlap: pass a new public key"
                     )
-                # The previous secret expires exactly at the end of the overlap, and older secrets no later than that. A
-                # secret that has already expired is not revived.
-                end_ms = now_ms + _span_ms(overlap_s)
-                for index, each in enumerate(tokens):
-                    if (
-                        each.name == name
-                        and now_ms < each.expires_ms
-                        and (each is previous or end_ms < each.expires_ms)
-                    ):
-                        tokens[index] = replace(each, expires_ms=end_ms)
+                _limit_overlap(tokens, previous, now_ms, end_ms=now_ms + _span_ms(overlap_s))
+            valid_ms = previous.expires_ms - previous.made_ms if valid_s is None else _span_ms(valid_s)
             token = replace(
                 previous,
                 digest=digest,
                 made_ms=now_ms,
-                expires_ms=now_ms + (previous.expires_ms - previous.made_ms if valid_s is None else _span_ms(valid_s)),
+                expires_ms=now_ms + valid_ms,
                 first_digest=previous.first_digest or previous.digest,
                 is_registered=not secret,
             )
@@ -350,14 +357,14 @@ class Tokens:
         *,
         is_registered: bool = False,
     ) -> Token:
-        limits_of(may)
+        limits_of(may)  # This raises if a permission is invalid.
         check_roles(roles)
         expires_ms = now_ms + _span_ms(valid_s)
         with self._changing(now_ms) as tokens:
             names = {token.name for token in tokens if now_ms < token.expires_ms}
             if name is None:
                 candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
-                name = next(each for each in candidates if each not in names)
+                name = next(candidate for candidate in candidates if candidate not in names)
             elif not NAME_FORM.fullmatch(name):
                 raise UsageError(f"a token name can have up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
             elif name in names:
@@ -365,7 +372,7 @@ class Tokens:
                     f"the token {name!r} already exists: renew it with 'zmesh renew-token {name}', revoke it first, or "
                     "choose another name"
                 )
-            tokens[:] = [each for each in tokens if each.name != name]
+            tokens[:] = [other for other in tokens if other.name != name]
             token = Token(name, digest, now_ms, expires_ms, tuple(roles), tuple(may), is_registered=is_registered)
             _append(tokens, token)
         return token

@@ -29,7 +29,7 @@ from zmesh.security.ca import authority as invitations
 from zmesh.security.ca.authority import AuthorityStore
 from zmesh.security.crypto import certificates, keys
 from zmesh.security.crypto.keys import AuthorityFile, IdentityFile, MeshFile, load, z85_decode
-from zmesh.security.keystore import StoredNode
+from zmesh.security.node_identities import StoredNode
 
 
 class Held:

@@ -34,7 +34,8 @@ from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, Fi
 from zmesh.security.auditing.log import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
 from zmesh.security.crypto.keys import FileLock, sync_directory
-from zmesh.security.keystore import RESTORED_ON, Keystore, StateFiles, default_node_name
+from zmesh.security.keystore import RESTORED_ON, Keystore
+from zmesh.security.node_identities import StateFiles, default_node_name
 from zmesh.state.backup import purge_raft_copy
 
 # A system without Unix sockets has regular files in their place.

@@ -28,7 +28,7 @@ from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError, KeystoreError, NetworkError
 from zmesh.security.crypto.keys import explained, read_private
-from zmesh.security.keystore import NodeStore, StateFiles
+from zmesh.security.node_identities import NodeStore, StateFiles
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
 from zmesh.state.protocol.anti_entropy_codec import decode_items, encode_items

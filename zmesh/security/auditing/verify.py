@@ -153,8 +153,8 @@ def check_log(
         if files.segments():
             # Without the lock, the last entry could be half written.
             with files.locked(), explained("read", files.directory):
-                found = {path: path.read_bytes() for path in files.segments()}
-            for path, data in found.items():
+                contents = {path: path.read_bytes() for path in files.segments()}
+            for path, data in contents.items():
                 check.read(path, data, files.box())
         check.compare(remembered)
     except _ProblemFound as found:
@@ -193,7 +193,8 @@ class _Check:
         self._authority_public = authority_public
         self._hashes: dict[int, str] = {}
         # According to the log's TRIMMED entries, all entries up to this number were removed on purpose.
-        self._removed = 0
+        self._trimmed_up_to = 0
+        # The last entry that was read. The fields after it become those of the ``AuditVerdict``.
         self.end: LogEnd | None = None
         self.first = 0
         self.signed = 0
@@ -203,6 +204,7 @@ class _Check:
     def read(self, path: Path, data: bytes, box: LineBox) -> None:
         """Check one file of the log. Files must be passed in order, the oldest first."""
         lines = data.split(b"\n")
+        # Whatever follows the last line break is an incomplete line.
         torn = lines.pop()
         if not lines:
             raise _ProblemFound(self._next_number, path, "the audit log file contains no complete line")
@@ -264,7 +266,7 @@ class _Check:
         if entry.event is AuditEvent.COUNTERSIGNED:
             self._read_signature(path, entry)
         elif entry.event is AuditEvent.TRIMMED and entry.target.isdecimal():
-            self._removed = max(self._removed, int(entry.target))
+            self._trimmed_up_to = max(self._trimmed_up_to, int(entry.target))
 
     def _read_signature(self, path: Path, entry: AuditEntry) -> None:
         try:
@@ -272,11 +274,11 @@ class _Check:
         except ProtocolViolation as violation:
             text = f"the countersignature in entry {entry.number} is invalid: {violation}"
             raise _ProblemFound(entry.number, path, text) from None
-        self._compare(checkpoint, path)
+        self._check_against(checkpoint, path)
         self.signed = max(self.signed, checkpoint.number)
         self.signers[checkpoint.witness] = None
 
-    def _compare(self, checkpoint: Checkpoint, path: Path | None) -> None:
+    def _check_against(self, checkpoint: Checkpoint, path: Path | None) -> None:
         """Compare the log with a countersignature. Raises ``_ProblemFound`` if they do not match."""
         end = self.end
         number = checkpoint.number
@@ -295,10 +297,10 @@ class _Check:
 
     def compare(self, remembered: Iterable[Checkpoint]) -> None:
         """Compare the whole log with the signatures that other nodes remember, and check its beginning."""
-        if self.first > self._removed + 1:
+        if self.first > self._trimmed_up_to + 1:
             text = f"entries 1 to {self.first - 1} are missing, and the log has no record of removing them"
             raise _ProblemFound(1, None, text)
         for checkpoint in remembered:
-            self._compare(checkpoint, None)
+            self._check_against(checkpoint, None)
             self.signed = max(self.signed, checkpoint.number)
             self.signers[checkpoint.witness] = None

@@ -52,7 +52,7 @@ from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
 from zmesh.security.policy.history import changes_among
 from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, comment_out_new_rules, read_policy
 from zmesh.security.policy.rules import Policy
-from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, sign_policy
+from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, SignedPolicy, sign_policy
 from zmesh.security.policy.terms import TERM_SIZE, current_term, is_valid, position_of, term_of, term_starts
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import Amendment, AmendmentKind, NameRelease, amendment_in, release_in
@@ -63,6 +63,7 @@ from zmesh.security.protocol.rulings import (
     CertifiedKeys,
     KeyNames,
     Ruling,
+    RulingBook,
     Standing,
 )
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part, signer_of
@@ -98,18 +99,20 @@ class Outcome(Struct, frozen=True):
     """The enforced policy that the root CA has signed again to void a delegate's policies, as it was signed before."""
 
     def concerns(self, machine: str) -> bool:
-        """Whether the decision is incomplete until that machine has it."""
+        """Return whether this machine must receive the change before the change counts as complete."""
         first = self.rulings[0]
-        if (release := release_in(first)) is not None:
+        release = release_in(first)
+        if release is not None:
             return machine != release.name
-        amendment = amendment_in(self.rulings[0])
+        amendment = amendment_in(first)
         if amendment is not None:
+            # All machines apply roles, but only the creator of an invitation could still accept it.
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
         # Do not wait for a machine that the ruling makes a plain member, because it may never be notified.
         return first.standing is not Standing.MEMBER or machine != first.name
 
     def ignored(self) -> str:
-        """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
+        """Describe what a node of an earlier version does instead of obeying the change. Returns "" if it obeys."""
         if release_in(self.rulings[0]) is not None:
             return "still lists the machine, and accepts its certificate"
         amendment = amendment_in(self.rulings[0])
@@ -146,7 +149,7 @@ class Administration:
         rulings: Rulings,
         own: Sequence[str],
         inventory: Inventory | None = None,
-        voters: Callable[[], Sequence[str]] = tuple,
+        voters: Callable[[], Sequence[str]] = lambda: (),
     ) -> None:
         """``own`` has the names of this machine's nodes. The first one is the machine's own.
 
@@ -155,9 +158,22 @@ class Administration:
         self._voters = voters
         self._authority = authority
         self._rulings = rulings
-        self._own = own
+        self._own_names = own
         self._name = own[0] if own else ""
         self._inventory = inventory
+
+    @property
+    def _is_delegate(self) -> bool:
+        """Whether this machine is a delegated CA, and not the root CA."""
+        return self._authority.share is not None
+
+    def _is_this_machine(self, machine: str) -> bool:
+        return any(name.partition("/")[0] == machine for name in self._own_names)
+
+    def _standing_of(self, keys: bytes) -> Standing:
+        """Return whether keys are revoked, a plain member's or a CA's. Without a ruling, they are a plain member's."""
+        ruling = self._rulings.ruling_on(_key_names(keys))
+        return Standing.MEMBER if ruling is None else ruling.standing
 
     # -- revoking nodes ------------------------------------------------------------------------------------------------
 
@@ -168,28 +184,28 @@ class Administration:
         withdrawn, because whoever has it could join with them again under new keys.
         """
         members = self._verified_members(certificates)
-        name, keys = self._find(who, members, now_ms)
-        if name.partition("/")[0] in [own.partition("/")[0] for own in self._own]:
+        name, keys = self._find_machine(who, members, now_ms)
+        if self._is_this_machine(name.partition("/")[0]):
             raise UsageError(
                 f"{name} is this machine, and cannot revoke itself: run the command on another CA machine (see `zmesh "
                 "authority list`)"
             )
-        known = self._rulings.ruling_on(_key_names(keys))
-        if known is not None and known.standing is Standing.REVOKED:
+        standing = self._standing_of(keys)
+        if standing is Standing.REVOKED:
             # The name may also belong to another machine, which was reinstated. If so, revoke that one.
-            reinstated = self._reinstated(name)
-            if reinstated is not None:
-                keys = reinstated.subject
-                known = reinstated
-        names = _key_names(keys)
-        if known is not None and known.standing is Standing.REVOKED:
-            raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
-        if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
+            reinstated = self._find_reinstatement(name)
+            if reinstated is None:
+                raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
+            keys = reinstated.subject
+        elif standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
+
+        # If the machine was a delegate, void its policies, but keep its other decisions in force.
+        names = _key_names(keys)
         policy = self._void_policies(names, now_ms) if self._may_have_signed(names) else None
-        confirmed = self._confirm(names)
-        ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
-        outcome = Outcome((ruling, *confirmed), self._orphans(names, members), policy=policy)
+        confirmed = self._reissue_rulings_of(names)
+        ruling = self._issue_ruling(keys, Standing.REVOKED, name, now_ms)
+        outcome = Outcome((ruling, *confirmed), self._members_certified_only_by(names, members), policy=policy)
         try:
             return self._withdraw_known_to(keys, outcome, now_ms)
         except KeystoreError as error:
@@ -199,19 +215,23 @@ class Administration:
     def reinstate(self, who: str, now_ms: int) -> Outcome:
         """Take back a revocation, by the name or fingerprint that ``revoked`` lists."""
         digest = parse_fingerprint(who)
-        found = [each for each in self.revoked() if who in (each.name, key_label(each)) or digest == each.subject]
+        found = [
+            ruling for ruling in self.revoked() if who in (ruling.name, key_label(ruling)) or digest == ruling.subject
+        ]
         if not found:
-            present = ", ".join(each.name or key_label(each) for each in self.revoked()[:MAX_NAMED]) or "nobody"
+            present = ", ".join(ruling.name or key_label(ruling) for ruling in self.revoked()[:MAX_NAMED]) or "nobody"
             raise UsageError(f"{who!r} is not revoked (revoked: {present})")
         if len(found) > 1:
             # Names can be reused, for example by the replacement of a stolen machine.
-            each_one = ", ".join(f"`zmesh reinstate {key_label(each)}` ({show_time(each.at_ms)})" for each in found)
-            raise UsageError(f"{len(found)} revoked machines are named {who}: choose which to reinstate: {each_one}")
-        return Outcome((self._rule(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
+            choices = ", ".join(
+                f"`zmesh reinstate {key_label(ruling)}` ({show_time(ruling.at_ms)})" for ruling in found
+            )
+            raise UsageError(f"{len(found)} revoked machines are named {who}: choose which to reinstate: {choices}")
+        return Outcome((self._issue_ruling(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
 
-    def _reinstated(self, name: str) -> Ruling | None:
-        members = (each for each in self._rulings.in_force() if each.standing is Standing.MEMBER)
-        return next((each for each in members if name and each.name == name), None)
+    def _find_reinstatement(self, name: str) -> Ruling | None:
+        members = (ruling for ruling in self._rulings.in_force() if ruling.standing is Standing.MEMBER)
+        return next((ruling for ruling in members if name and ruling.name == name), None)
 
     def revoked(self) -> list[Ruling]:
         """The revocations in force."""
@@ -230,43 +250,51 @@ class Administration:
                 f"{who} is a node, and only a whole machine can be removed from the mesh: its machine is {machine}"
             )
         name = self._name_to_forget(who, certificates, now_ms)
-        if name in [own.partition("/")[0] for own in self._own]:
+        if self._is_this_machine(name):
             raise UsageError(
                 f"{name} is this machine, and a machine cannot forget itself: run the command on another CA machine"
             )
-        if name in [each.name for each in holders(self._rulings)]:
+        if name in [delegation.name for delegation in holders(self._rulings)]:
             raise UsageError(f"{name} is a CA machine: run `zmesh authority take {name}` first, or revoke it")
-        entries = [each for each in self._records(now_ms).machines if each.name == name]
-        if entries and all(is_revoked(each, self._rulings) for each in entries):
+        entries = [entry for entry in self._records(now_ms).machines if entry.name == name]
+        if entries and all(is_revoked(entry, self._rulings) for entry in entries):
             raise UsageError(
                 f"{name} is revoked, and stays on the revocation list: to reuse its name, run `zmesh invite --name "
                 f"{name}`"
             )
         # The release must be later than all certificates, even those from a CA whose clock is ahead.
-        latest_ms = max((each.issued_ms for each in entries), default=0)
-        ruling = self.release_name(name, b"", max(now_ms, latest_ms + 1))
+        latest_ms = max((entry.issued_ms for entry in entries), default=0)
+        ruling = self.release_name(name, successor=b"", now_ms=max(now_ms, latest_ms + 1))
         if self._inventory is not None:
             # The ruling takes effect even if pruning fails, and a running node prunes again later.
             with suppress(KeystoreError):
-                self._inventory.prune((), 0, now_ms)
+                self._inventory.prune(present=(), gone_before_ms=0, now_ms=now_ms)
         return Outcome((ruling,), warnings=(*self._warnings_about_name(name), *self._warnings_about_vote(name)))
 
     def _name_to_forget(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> str:
-        known = {*self._authority.names(), *(each.name for each in self._records(now_ms).machines)}
+        known = {*self._authority.names(), *(entry.name for entry in self._records(now_ms).machines)}
         if who in known or (NAME_PATTERN.fullmatch(who) and self._authority.was_ephemeral(who)):
             return who
-        name, _ = self._find(who, self._verified_members(certificates), now_ms)
+        name, _ = self._find_machine(who, self._verified_members(certificates), now_ms)
         if not name:
             raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
         return name
 
     def release_name(self, name: str, successor: bytes, now_ms: int) -> Ruling:
-        """Cancel the certificates that were issued for a name so far, except those for the keys ``successor``."""
+        """Cancel the certificates that were issued for a name so far, except those for the keys ``successor``.
+
+        ``successor`` is the key hash of the machine that gets the name, or b"" if the name becomes free.
+        """
         release = NameRelease.of(name, successor)
         # A full book drops the rulings that end first. Those for the reused names of ephemeral machines can be many,
         # and must displace neither a revocation nor the release of a permanent machine's name.
-        until_ms = now_ms + (EPHEMERAL_LIFE_MS if successor else NODE_LIFE_MS)
-        earlier = self._rulings.release_of(name, successor, 0) if successor else None
+        if successor:
+            until_ms = now_ms + EPHEMERAL_LIFE_MS
+            earlier = self._rulings.release_of(name, successor, issued_ms=0)
+            if earlier is not None:
+                until_ms = max(until_ms, earlier.until_ms)
+        else:
+            until_ms = now_ms + NODE_LIFE_MS
         ruling = Ruling(
             mesh_id=self._authority.mesh_id,
             subject=release.subject,
@@ -275,7 +303,7 @@ class Administration:
             name=f"{name}/released",
             by=self._name,
             at_ms=now_ms,
-            until_ms=until_ms if earlier is None else max(until_ms, earlier.until_ms),
+            until_ms=until_ms,
             certificate=msgspec.msgpack.encode(release),
         )
         return self._sign(ruling)
@@ -302,36 +330,43 @@ class Administration:
         """Withdraw an invitation of any holder of the authority, by its id or its join string."""
         label = parse_join_string(which).label if PREFIX in which else which.strip().lower()
         listed = self._invitations(self._records(now_ms), now_ms)
-        found = next((each for each in listed if each.id == label), None)
+        found = next((invitation for invitation in listed if invitation.id == label), None)
         if found is None:
-            present = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
+            present = ", ".join([invitation.id for invitation in listed if invitation.is_open][-MAX_NAMED:]) or "none"
             # Truncate the input, because it may contain part of a secret.
             shown = label[: 2 * LABEL_DIGITS]
             raise UnknownNode(f"unknown invitation {shown!r} (open invitations: {present})")
         return self._withdraw([found], Outcome(()), now_ms)
 
     def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
-        rulings = [self._amend(Amendment.withdrawing(each.id), f"invitation/{each.id}", now_ms) for each in invitations]
-        for each in invitations:
-            self._authority.end_invitation(each.id, now_ms)
-        withdrawn = tuple(replace(each, is_withdrawn=True, is_open=False) for each in invitations)
+        """Withdraw the invitations, and return a copy of ``outcome`` that includes the withdrawals."""
+        rulings = [
+            self._issue_amendment(Amendment.withdrawing(invitation.id), f"invitation/{invitation.id}", now_ms)
+            for invitation in invitations
+        ]
+        for invitation in invitations:
+            self._authority.end_invitation(invitation.id, now_ms)
+        withdrawn = tuple(replace(invitation, is_withdrawn=True, is_open=False) for invitation in invitations)
         return replace(outcome, rulings=(*outcome.rulings, *rulings), withdrawn=withdrawn)
 
     def _withdraw_known_to(self, keys: bytes, outcome: Outcome, now_ms: int) -> Outcome:
         """Withdraw the invitations that a machine has used, or may have used, unless they admit nobody anyway."""
         records = self._records(now_ms)
-        entries = [each for each in records.machines if keys in astuple(names_of(each, self._rulings))]
+        entries = [entry for entry in records.machines if keys in astuple(names_of(entry, self._rulings))]
         used = {label for entry in entries for label in entry.invitations}
-        known = [
-            each
-            for each in self._invitations(records, now_ms)
-            if each.left and now_ms <= each.expires_ms and not self._rulings.is_withdrawn(each.id)
-            if each.id in used or (each.has_unknown_users and not used)
-        ]
-        others = [each.name for each in holders(self._rulings) if each.name not in self._own]
-        if others and not used:
+        known = []
+        for invitation in self._invitations(records, now_ms):
+            is_usable = invitation.left and now_ms <= invitation.expires_ms
+            if not is_usable or self._rulings.is_withdrawn(invitation.id):
+                continue
+            may_have_used = invitation.has_unknown_users and not used
+            if invitation.id in used or may_have_used:
+                known.append(invitation)
+
+        other_cas = [delegation.name for delegation in holders(self._rulings) if delegation.name not in self._own_names]
+        if other_cas and not used:
             warning = (
-                f"the invitation that the revoked machine joined with is not known here. If {' or '.join(others)} "
+                f"the invitation that the revoked machine joined with is not known here. If {' or '.join(other_cas)} "
                 "issued a multi-use invitation and runs an older version of zmesh, that invitation still admits "
                 "machines until it expires"
             )
@@ -345,49 +380,54 @@ class Administration:
         if self._inventory is None:
             return []
         users = users_by_label(records)
-        return [self._inventory._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations]
+        return [
+            self._inventory._status_of(invitation, users.get(invitation.label, []), now_ms)
+            for invitation in records.invitations
+        ]
 
     # -- roles ---------------------------------------------------------------------------------------------------------
 
     def set_roles(self, who: str, roles: Sequence[str], certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Replace the roles of a machine, by its name or fingerprint, whatever certificate it shows from now on."""
         check_roles(roles)
-        name, keys = self._find(who, self._verified_members(certificates), now_ms)
+        name, keys = self._find_machine(who, self._verified_members(certificates), now_ms)
+        # Roles are stored by the key hash, so a machine that is known only by its fingerprint cannot get any.
         if not name or len(keys) == FINGERPRINT_BYTES:
             raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
-        known = self._rulings.ruling_on(_key_names(keys))
-        if known is not None and known.standing is Standing.REVOKED:
+        standing = self._standing_of(keys)
+        if standing is Standing.REVOKED:
             raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
-        if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
+        if standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
         records = self._records(now_ms)
         used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
         warnings = [
-            f"{name} still has the invitation {each.id}, so it can rejoin with new keys and get "
-            f"{' and '.join(each.roles) or 'no role'}: prevent that with 'zmesh invite --withdraw {each.id}'"
-            for each in self._invitations(records, now_ms)
-            if each.is_open and each.id in used and set(each.roles) != set(roles)
+            f"{name} still has the invitation {invitation.id}, so it can rejoin with new keys and get "
+            f"{' and '.join(invitation.roles) or 'no role'}: prevent that with "
+            f"'zmesh invite --withdraw {invitation.id}'"
+            for invitation in self._invitations(records, now_ms)
+            if invitation.is_open and invitation.id in used and set(invitation.roles) != set(roles)
         ]
         # An issuer of an earlier version copies these roles into the next certificate, which must keep the mark.
         is_marked = any(entry.holder == keys and is_ephemeral(entry.certificate) for entry in records.machines)
         stored = with_mark(roles) if is_marked else tuple(roles)
-        ruling = self._amend(Amendment(AmendmentKind.ROLES, keys, stored), f"{name}/roles", now_ms)
+        ruling = self._issue_amendment(Amendment(AmendmentKind.ROLES, keys, stored), f"{name}/roles", now_ms)
         return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
-    def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
+    def _issue_amendment(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
         """Sign an amendment, and store it as a ruling.
 
         Its number is a timestamp, so that the later decision wins if two CAs decide during a partition.
         """
         content = msgspec.msgpack.encode(amendment)
         number = max(now_ms, self._rulings.next_number(amendment.subject))
-        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
+        return self._issue_ruling(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
 
     # -- sharing the authority -----------------------------------------------------------------------------------------
 
     def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Make a member a delegated CA, so that it can certify, invite and revoke others too."""
-        if self._authority.share is not None:
+        if self._is_delegate:
             raise UsageError(ROOT_CA_ONLY)
         members = self._verified_members(certificates)
         member = members.get(name)
@@ -397,7 +437,7 @@ class Administration:
             raise UsageError(
                 f"{name} is a node, not a machine: delegate the CA to its machine, {name.partition('/')[0]}"
             )
-        if name in self._own:
+        if name in self._own_names:
             raise UsageError(f"{name} is this machine, which has the root CA key and needs no delegation")
         verified = member.verified
         if EPHEMERAL_MARK in verified.roles:
@@ -410,55 +450,59 @@ class Administration:
         if roles is not None:
             # Sign the roles again, because only the root CA may set the roles of a CA machine.
             protected.append(
-                self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
+                self._issue_amendment(
+                    Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms
+                )
             )
         # An earlier version may have ended this machine's last delegation, without voiding its policies.
         is_former = not self._rulings.is_authority(member.machine) and self._may_have_signed(member.machine)
         policy = self._void_policies(member.machine, now_ms) if is_former else None
-        ruling = self._rule(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
+        ruling = self._issue_ruling(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
         return Outcome((ruling, *protected), policy=policy)
 
     def _protect_own(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
         """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
-        own = [members[name] for name in self._own if name in members and "/" not in name]
+        own = [members[name] for name in self._own_names if name in members and "/" not in name]
         return [
-            self._rule(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
+            self._issue_ruling(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
             for member in own
             if self._rulings.ruling_on(member.machine) is None
         ]
 
     def take_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Withdraw a member's CA delegation. It stays a member."""
-        if self._authority.share is not None:
+        if self._is_delegate:
             raise UsageError(ROOT_CA_ONLY)
-        if name in self._own:
+        if name in self._own_names:
             raise UsageError(f"{name} is this machine, which has the root CA key: it cannot be removed as a CA")
-        found = next((each for each in holders(self._rulings) if each.name == name), None)
+        found = next((delegation for delegation in holders(self._rulings) if delegation.name == name), None)
         if found is None:
-            present = ", ".join(each.name for each in holders(self._rulings)) or "only this machine"
+            present = ", ".join(delegation.name for delegation in holders(self._rulings)) or "only this machine"
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._verified_members(certificates)
         names = _key_names(found.subject)
         policy = self._void_policies(names, now_ms)
-        confirmed = self._confirm(names)
-        ruling = self._rule(found.subject, Standing.MEMBER, name, now_ms)
-        return Outcome((ruling, *confirmed), self._orphans(names, members), policy=policy)
+        confirmed = self._reissue_rulings_of(names)
+        ruling = self._issue_ruling(found.subject, Standing.MEMBER, name, now_ms)
+        return Outcome((ruling, *confirmed), self._members_certified_only_by(names, members), policy=policy)
 
-    def _confirm(self, signer: KeyNames) -> list[Ruling]:
+    def _reissue_rulings_of(self, signer: KeyNames) -> list[Ruling]:
         """Sign a delegate's rulings again with the root CA key, so that they stay valid when its delegation ends."""
-        if self._authority.share is not None:
+        if self._is_delegate:
             return []
-        theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
+        theirs = [
+            signed for signed in self._rulings.signed() if signed.signer is not None and _is_same(signed.signer, signer)
+        ]
         in_force = self._rulings.in_force()
         return [
-            self._sign(each.ruling)
-            for each in theirs
-            if each.ruling in in_force and self._is_allowed_for_delegate(each.ruling)
+            self._sign(signed.ruling)
+            for signed in theirs
+            if signed.ruling in in_force and self._is_allowed_for_delegate(signed.ruling)
         ]
 
     def _may_have_signed(self, keys: KeyNames) -> bool:
         """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
-        if self._authority.share is not None:
+        if self._is_delegate:
             return False
         policy = self._rulings.policy
         if policy is not None and policy.signer is not None and _is_same(policy.signer, keys):
@@ -473,35 +517,42 @@ class Administration:
 
         Returns the enforced policy as it was signed before, or None if there is none to carry over.
         """
-        known = self._rulings.policy
-        number = known.order.number if known is not None else 0
-        term = max(current_term(self._rulings.book()), term_of(number) if number < MAX_DELEGATE_NUMBER else 0)
+        current = self._rulings.policy
+        number = current.order.number if current is not None else 0
+        term = current_term(self._rulings.book())
+        if number < MAX_DELEGATE_NUMBER:
+            term = max(term, term_of(number))
         start = (term + 1) * TERM_SIZE + position_of(number)
         self._begin_term(start, delegate.holder, now_ms)
-        if known is None or number == MAX_NUMBER:
+        if current is None or number == MAX_NUMBER:
             return None
         # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
         # would outrank, and so lift, restrictions that this machine has not heard of.
-        enforced, _ = texts_of(known.order)
+        enforced, _ = texts_of(current.order)
         number = max(start, number + 1) if enforced else number + 1
-        self._sign_policy(replace(known.order, number=number, by=self._name, at_ms=now_ms))
-        by = known.order.by if known.signer is None else self._rulings.name_of(known.signer)
-        return replace(known.order, text=enforced, by=by) if enforced else None
+        self._sign_policy(replace(current.order, number=number, by=self._name, at_ms=now_ms))
+        by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
+        return replace(current.order, text=enforced, by=by) if enforced else None
 
     def _begin_term(self, start: int, delegate: bytes, now_ms: int) -> None:
+        """Sign the ruling that begins a term at the policy number ``start``.
+
+        ``delegate`` is the key hash of the machine whose policies become void, or b"" if there is none.
+        """
         amendment = Amendment(AmendmentKind.TERM, delegate + term_of(start).to_bytes(4, "big"))
         content = msgspec.msgpack.encode(amendment)
-        self._rule(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
+        self._issue_ruling(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
     def _is_allowed_for_delegate(self, ruling: Ruling) -> bool:
         """Whether a delegated CA may make this ruling. It may neither begin a term, nor set the roles of a CA."""
         amendment = amendment_in(ruling)
-        if amendment is not None and amendment.kind is AmendmentKind.TERM:
+        if amendment is None:
+            return True
+        if amendment.kind is AmendmentKind.TERM:
             return False
-        known = self._rulings.ruling_on(_key_names(amendment.about)) if amendment is not None else None
-        return known is None or known.standing is not Standing.AUTHORITY
+        return self._standing_of(amendment.about) is not Standing.AUTHORITY
 
-    def _orphans(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
+    def _members_certified_only_by(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
         """The members whose only certificate depends on this delegated CA."""
         certified = self._authority.certified()
         admitted = [
@@ -518,14 +569,11 @@ class Administration:
     # -- policies ------------------------------------------------------------------------------------------------------
 
     def put_policy(self, text: bytes | str, present: Collection[str], now_ms: int, *, is_observed: bool) -> PolicyOrder:
-        """Put a policy in force, or none if the text is empty. ``present`` has the names of the nodes that are up.
+        """Sign and store a new policy. An empty text removes the policy. Raises ``PolicyError``.
 
-        With ``is_observed``, the policy in force stays, and this one is observed beside it, or none if the text is
-        empty. Raises ``PolicyError``.
-
-        The position in a new policy's number is the current time, so that a machine that was offline cannot give a
-        later policy a lower number. A dry run increases the number by only 1. It repeats the enforced policy, and must
-        not bring that back if another machine has replaced it.
+        With ``is_observed``, this starts a dry run instead: the present policy stays in force, and nodes only count
+        what the new one would decide differently. An empty text then ends the dry run. ``present`` has the names of the
+        nodes that are up.
         """
         if isinstance(text, str):
             # Keep invalid characters, so that the parser reports them.
@@ -537,30 +585,48 @@ class Administration:
         if text:
             self._check_nodes(read_policy(text), present, now_ms)
             text = comment_out_new_rules(text)
-        known = self._rulings.policy
+
+        current = self._rulings.policy
         book = self._rulings.book()
-        number = known.order.number + 1 if known is not None else 1
+        # A dry run increases the number by only 1. It repeats the enforced policy, and must not bring that back if
+        # another machine has replaced it.
+        number = current.order.number + 1 if current is not None else 1
         if not is_observed:
-            # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
-            number %= MAX_NUMBER + 1
-            term = max(current_term(book), term_of(number))
-            number = term * TERM_SIZE + max(now_ms, position_of(number))
-            if term > current_term(book) and self._authority.share is None:
-                # Without a ruling that begins this term, no delegate could sign the next policy.
-                self._begin_term(number, b"", now_ms)
-        elif known is not None:
-            enforced, _ = texts_of(known.order)
-            in_force = comment_out_new_rules(enforced)
-            if in_force and known.signer is not None and not is_valid(known, book):
-                raise UsageError(
-                    f"the policy on this machine was signed by {self._rulings.name_of(known.signer)}, whose delegation "
-                    "has ended, and a dry run would spread it to all nodes: run 'zmesh policy apply' first"
-                )
+            number = self._allocate_policy_number(number, book, now_ms)
+        elif current is not None:
+            in_force = self._text_to_keep_enforcing(current, book)
             if in_force:
+                # The order enforces the present policy, and carries the observed one as a comment (``dry_run.py``).
                 text = join_texts(in_force, text) if text else in_force
                 is_observed = False
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), self._name, now_ms)
         return self._sign_policy(order)
+
+    def _allocate_policy_number(self, number: int, book: RulingBook, now_ms: int) -> int:
+        """Return the number for a new policy. ``number`` is the one that follows the current policy's.
+
+        The position is at least the current time, so that a machine that was offline cannot give a later policy a lower
+        number.
+        """
+        # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
+        number %= MAX_NUMBER + 1
+        term = max(current_term(book), term_of(number))
+        number = term * TERM_SIZE + max(now_ms, position_of(number))
+        if term > current_term(book) and not self._is_delegate:
+            # Without a ruling that begins this term, no delegate could sign the next policy.
+            self._begin_term(number, b"", now_ms)
+        return number
+
+    def _text_to_keep_enforcing(self, current: SignedPolicy, book: RulingBook) -> bytes:
+        """Return the text that stays in force during a dry run, or b"" if there is none. Raises ``UsageError``."""
+        enforced, _ = texts_of(current.order)
+        in_force = comment_out_new_rules(enforced)
+        if in_force and current.signer is not None and not is_valid(current, book):
+            raise UsageError(
+                f"the policy on this machine was signed by {self._rulings.name_of(current.signer)}, whose delegation "
+                "has ended, and a dry run would spread it to all nodes: run 'zmesh policy apply' first"
+            )
+        return in_force
 
     def carry_over_policy(self) -> PolicyOrder | None:
         """Internal. Sign this machine's last policy again if the root CA had missed it when it began a new term.
@@ -574,10 +640,11 @@ class Administration:
         _, signer = signer_of(share.certificate if share is not None else b"", *self._rulings.mesh)
         book = self._rulings.book()
         past = self._rulings.past_policies()
-        own = {each.order.number for each in past if each.signer == signer and is_valid(each, book)}
+        own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
         term, position = divmod(current.order.number, TERM_SIZE)
-        for order in changes_among(each.order for each in past):
-            if order.number in own and term_of(order.number) < term and position_of(order.number) > position:
+        for order in changes_among(policy.order for policy in past):
+            was_missed = term_of(order.number) < term and position_of(order.number) > position
+            if order.number in own and was_missed:
                 number = term * TERM_SIZE + position_of(order.number)
                 return self._sign_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
         return None
@@ -588,7 +655,7 @@ class Administration:
         Machines choose their names when they join, so another one could take that name to get its rights.
         """
         self._check_no_ephemeral(policy, now_ms)
-        if self._authority.share is not None:
+        if self._is_delegate:
             # A delegated CA cannot check this, because it does not know all machines that other CAs have admitted.
             return
         known = self._authority.names() | self._verified_members({}).keys() | set(present)
@@ -605,7 +672,7 @@ class Administration:
             raise PolicyError("policy.toml", problems)
 
     def _check_no_ephemeral(self, policy: Policy, now_ms: int) -> None:
-        ephemeral = {each.name for each in self._records(now_ms).machines if is_ephemeral(each.certificate)}
+        ephemeral = {entry.name for entry in self._records(now_ms).machines if is_ephemeral(entry.certificate)}
         problems = [
             PolicyProblem(
                 party.line,
@@ -625,9 +692,10 @@ class Administration:
 
     # -- rulings -------------------------------------------------------------------------------------------------------
 
-    def _rule(
+    def _issue_ruling(
         self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
     ) -> Ruling:
+        """Sign and store a ruling about these keys. A ``number`` of 0 selects the next free number."""
         return self._sign(
             Ruling(
                 mesh_id=self._authority.mesh_id,
@@ -647,7 +715,8 @@ class Administration:
         return ruling
 
     def _store(self, signed: bytes) -> None:
-        if not self._rulings.merge([signed], _refused):
+        added = self._rulings.merge([signed], _raise_violation)
+        if not added:
             raise UsageError("this machine is no longer a delegated CA, so other nodes would reject this change")
         try:
             self._rulings.store()
@@ -668,12 +737,12 @@ class Administration:
                 found[name] = _Member(verified, chain)
         return found
 
-    def _find(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
+    def _find_machine(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         """The name and keys of the machine with this name or fingerprint."""
         certified = self._authority.certified()
         digest = parse_fingerprint(who)
         if who not in members and who not in certified and digest is not None:
-            return self._find_key(digest, members, now_ms)
+            return self._find_by_fingerprint(digest, members, now_ms)
         if "/" in who:
             machine = who.partition("/")[0]
             raise UsageError(
@@ -693,14 +762,15 @@ class Administration:
             return who, issued.holder
         # Another CA may have admitted the machine, so search the inventory too.
         listed = self._records(now_ms).machines
-        if named := [each for each in listed if each.name == who]:
-            return who, max(named, key=lambda each: each.issued_ms).holder
-        names = {*certified, *members, *(each.name for each in listed)}
+        if named := [entry for entry in listed if entry.name == who]:
+            return who, max(named, key=lambda entry: entry.issued_ms).holder
+        names = {*certified, *members, *(entry.name for entry in listed)}
         raise UnknownNode(f"there is no machine or node named {who!r} ({_list_names(names)})")
 
-    def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
+    def _find_by_fingerprint(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         for name, member in members.items():
-            if digest in [keys.fingerprint for keys in member.chain.public_keys[: machine_index(name) + 1]]:
+            node_and_machine_keys = member.chain.public_keys[: machine_index(name) + 1]
+            if any(keys.fingerprint == digest for keys in node_and_machine_keys):
                 return name.partition("/")[0], member.machine.holder
         for ruling in self._rulings.in_force():
             # Also accept the label by which ``reinstate`` lists a machine.
@@ -732,7 +802,7 @@ def key_label(ruling: Ruling) -> str:
     return show_fingerprint(ruling.subject[:FINGERPRINT_BYTES])
 
 
-def _refused(violation: ProtocolViolation) -> None:
+def _raise_violation(violation: ProtocolViolation) -> None:
     raise violation
 
 

@@ -19,7 +19,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import chain, count
+from itertools import chain, count, islice
 from pathlib import Path
 from typing import Final
 
@@ -411,14 +411,16 @@ class AuthorityRecords(StoredRecord, dict=True):
 
     def entries(self) -> InventoryRecords:
         """The names and the invitations, as entries of the inventory."""
-        used: dict[bytes, tuple[str, ...]] = {}
+        labels_by_user: dict[bytes, tuple[str, ...]] = {}
         for invitation_id, invitation in self.invitations.items():
-            used[invitation.used_by] = (*used.get(invitation.used_by, ()), label_of(invitation_id))
+            labels_by_user[invitation.used_by] = (*labels_by_user.get(invitation.used_by, ()), label_of(invitation_id))
         machines = [
-            MachineEntry(name, issued.holder, 0, issued.not_after_ms, invitations=used.get(issued.holder, ()))
+            MachineEntry(name, issued.holder, 0, issued.not_after_ms, invitations=labels_by_user.get(issued.holder, ()))
             for name, issued in self.certified().items()
         ]
-        return InventoryRecords(tuple(machines), tuple(each.entry(name) for name, each in self.invitations.items()))
+        return InventoryRecords(
+            tuple(machines), tuple(invitation.entry(name) for name, invitation in self.invitations.items())
+        )
 
     def may_have(self, name: str, holder: bytes) -> bool:
         """Whether the name is free, or belongs to ``holder``."""
@@ -494,11 +496,11 @@ class AuthorityStore:
     def forget(self, machines: Collection[MachineEntry], now_ms: int) -> None:
         """Free the names of forgotten machines. Raises ``KeystoreError``."""
         with self.transaction(now_ms) as records:
-            if names := [each.name for each in machines if is_ephemeral(each.certificate)]:
+            if names := [machine.name for machine in machines if is_ephemeral(machine.certificate)]:
                 self.former_names.add(names, now_ms)
-            for each in machines:
-                if records.certificates.get(each.name, FREED).holder == each.holder:
-                    del records.certificates[each.name]
+            for machine in machines:
+                if records.certificates.get(machine.name, FREED).holder == machine.holder:
+                    del records.certificates[machine.name]
 
     def stamp(self) -> tuple[int, int]:
         """A value that changes with the records."""
@@ -527,24 +529,32 @@ class _LedgerSnapshot(Struct, frozen=True):
         for invitation_id, invitation in records.invitations.items():
             label = f"invitation {label_of(invitation_id)}"
             if invitation_id not in self.used_by:
-                until = show_time(invitation.expires_ms)
-                machines = f"{invitation.further + 1} machines" if invitation.further else "one machine"
-                given = without_mark(invitation.roles)
-                roles = f" with the role {' and '.join(given)}" if given else ""
-                ephemeral = ", ephemeral" if EPHEMERAL_MARK in invitation.roles else ""
-                detail = f"for {machines}{roles}{ephemeral}, until {until}"
+                detail = _describe_invitation(invitation)
                 freed = ", ".join(sorted(self.names - records.certified().keys()))
-                detail += f"; a new machine may take the name {freed}" if freed else ""
+                if freed:
+                    detail += f"; a new machine may take the name {freed}"
                 yield _audit_entry(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
             elif invitation.used_by != self.used_by[invitation_id]:
                 admitted_by[invitation.used_by] = label
         for name, fingerprint in records.new_fingerprints.items():
             issued = records.certificates[name]
             key = show_fingerprint(fingerprint)
-            if label := admitted_by.get(issued.holder, ""):
+            label = admitted_by.get(issued.holder, "")
+            if label:
                 yield _audit_entry(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
             detail = f"serial {issued.serial}"
             yield _audit_entry(AuditEvent.CERTIFICATE_ISSUED, now_ms, name, "", key=key, rule=label, detail=detail)
+
+
+def _describe_invitation(invitation: IssuedInvitation) -> str:
+    """Describe an unused invitation for the audit log, as in "for 3 machines with the role guest, until ..."."""
+    text = f"for {invitation.further + 1} machines" if invitation.further else "for one machine"
+    roles = without_mark(invitation.roles)
+    if roles:
+        text += f" with the role {' and '.join(roles)}"
+    if EPHEMERAL_MARK in invitation.roles:
+        text += ", ephemeral"
+    return f"{text}, until {show_time(invitation.expires_ms)}"
 
 
 def _audit_entry(
@@ -662,7 +672,9 @@ class Authority(HoldsSecrets):
         """
         name = verified.name
         holder = holder_of(verified.curve_public, verified.signing_public)
-        roles = without_mark(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
+        if roles is None:
+            roles = verified.roles
+        roles = without_mark(role for role in roles if role != AUTHORITY_ROLE)
         if EPHEMERAL_MARK in verified.roles:
             roles = (*roles, EPHEMERAL_MARK)
         with self._store.transaction(now_ms) as records:
@@ -690,8 +702,14 @@ class Authority(HoldsSecrets):
 
     def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:
         """Whether an ephemeral machine with other keys than these may still have a valid certificate for the name."""
-        listed = (each for each in self.inventory_records().machines if each.name == name and each.holder != holder)
-        return any(is_ephemeral(each.certificate) for each in listed) or self._store.former_names.may_contain(name)
+        listed = (
+            machine
+            for machine in self.inventory_records().machines
+            if machine.name == name and machine.holder != holder
+        )
+        return any(is_ephemeral(machine.certificate) for machine in listed) or self._store.former_names.may_contain(
+            name
+        )
 
     def end_invitation(self, label: str, now_ms: int) -> None:
         """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
@@ -802,19 +820,8 @@ class Authority(HoldsSecrets):
         holder = _check_request(request)
         names = names or NameRules()
         with self._store.transaction(now_ms) as records:
-            invitation = records.invitations.get(request.invitation_id)
-            if invitation is None:
-                raise InvitationError(f"the invitation is unknown to this CA, or expired long ago: {_AGAIN}")
-            check_proof(request, invitation)
-            label = label_of(request.invitation_id)
-            if is_withdrawn(label):
-                raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
-            if not self._has_redeemed(records, label, request.name, holder):
-                check_unused(invitation, holder)
-                if invitation.used_by not in (b"", holder):
-                    invitation.further -= 1
-                invitation.used_by = holder
-            check_unexpired(invitation, now_ms)
+            invitation = self._redeem(records, request, holder, is_withdrawn, now_ms)
+
             reserved = names.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
             name = _find_free_name(records, request.name, holder, is_taken, names, reserved)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
@@ -824,6 +831,7 @@ class Authority(HoldsSecrets):
                     "join string is still valid"
                 )
             names.assign(name, holder, now_ms)
+
             certificate = self._sign(
                 records,
                 name,
@@ -833,9 +841,33 @@ class Authority(HoldsSecrets):
                 roles=invitation.roles,
                 is_first=True,
             )
-            user = MachineEntry(name, holder, invitations=(label,))
+            user = MachineEntry(name, holder, invitations=(label_of(request.invitation_id),))
             records.changes.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
+
+    def _redeem(
+        self,
+        records: AuthorityRecords,
+        request: EnrolRequest,
+        holder: bytes,
+        is_withdrawn: Callable[[str], bool],
+        now_ms: int,
+    ) -> IssuedInvitation:
+        """Check the request's invitation, and count one use of it in ``records``. Raises ``InvitationError``."""
+        invitation = records.invitations.get(request.invitation_id)
+        if invitation is None:
+            raise InvitationError(f"the invitation is unknown to this CA, or expired long ago: {_AGAIN}")
+        check_proof(request, invitation)
+        label = label_of(request.invitation_id)
+        if is_withdrawn(label):
+            raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
+        if not self._has_redeemed(records, label, request.name, holder):
+            check_unused(invitation, holder)
+            if invitation.used_by not in (b"", holder):
+                invitation.further -= 1
+            invitation.used_by = holder
+        check_unexpired(invitation, now_ms)
+        return invitation
 
     def _has_redeemed(self, records: AuthorityRecords, label: str, wanted: str, holder: bytes) -> bool:
         """Whether these keys got the wanted name, or a numbered form of it, with this invitation, and still have it.
@@ -850,7 +882,7 @@ class Authority(HoldsSecrets):
             machines = self.inventory_records().machines
         except KeystoreError:
             return False
-        return any(each.holder == holder and label in each.invitations for each in machines)
+        return any(machine.holder == holder and label in machine.invitations for machine in machines)
 
     def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
         """The id of the Raft group of the mesh's Raft store, and the node of this machine that founds it.
@@ -876,16 +908,17 @@ class Authority(HoldsSecrets):
         is_first: bool = False,
     ) -> bytes:
         """Sign and record a certificate, and return its chain. It never outlasts this CA's own delegation."""
-        above = decode_chain(self.share.certificate) if self.share is not None else []
+        issuer_chain = decode_chain(self.share.certificate) if self.share is not None else []
         not_before_ms = now_ms
         not_after_ms = now_ms + (EPHEMERAL_LIFE_MS if EPHEMERAL_MARK in roles else life_ms)
-        if above:
-            given = above[0].certificate
-            not_before_ms = max(now_ms, given.not_before_ms)
-            not_after_ms = min(not_after_ms, given.not_after_ms)
+        if issuer_chain:
+            delegation = issuer_chain[0].certificate
+            not_before_ms = max(now_ms, delegation.not_before_ms)
+            not_after_ms = min(not_after_ms, delegation.not_after_ms)
         keys = key_names(curve_public, signing_public)
         # A machine that only renews its certificate here was admitted earlier, perhaps by another CA.
-        admitted_ms = now_ms if is_first and records.certificates.get(name, FREED).holder != keys.holder else 0
+        is_admission = is_first and records.certificates.get(name, FREED).holder != keys.holder
+        admitted_ms = now_ms if is_admission else 0
         certificate = Certificate(
             mesh_id=self.mesh_id,
             name=name,
@@ -897,7 +930,7 @@ class Authority(HoldsSecrets):
             not_after_ms=not_after_ms,
             roles=roles,
         )
-        signed = encode_chain([sign(certificate, self._signing_seed), *above])
+        signed = encode_chain([sign(certificate, self._signing_seed), *issuer_chain])
         entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
         records.changes.append(InventoryRecords((entry,)))
         return signed
@@ -905,8 +938,8 @@ class Authority(HoldsSecrets):
 
 def numbered(name: str, first: int = 2) -> Iterator[str]:
     """Yield ``name``, ``name-2``, ``name-3`` and so on, up to ``MAX_NAMES_TRIED`` names of legal length."""
-    others = (f"-{number}" for number in count(first))
-    for suffix, _ in zip(chain([""], others), range(MAX_NAMES_TRIED), strict=False):
+    suffixes = chain([""], (f"-{number}" for number in count(first)))
+    for suffix in islice(suffixes, MAX_NAMES_TRIED):
         yield name[: MAX_NAME_LENGTH - len(suffix)] + suffix
 
 

@@ -69,4 +69,4 @@ def _positions(name: str) -> list[tuple[int, int]]:
     """The bits of a name: for each, the index of its byte, and its mask."""
     digest = hashlib.blake2b(name.encode(), digest_size=4 * HASHES).digest()
     numbers = [int.from_bytes(digest[at : at + 4]) % (8 * FILTER_BYTES) for at in range(0, len(digest), 4)]
-    return [(number // 8, 1 << number % 8) for number in numbers]
+    return [(number // 8, 1 << (number % 8)) for number in numbers]

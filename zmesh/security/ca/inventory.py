@@ -130,7 +130,9 @@ class InventoryListing(Struct, frozen=True):
     def expected(self, now_ms: int) -> list[Machine]:
         """The machines that are expected to return if they are off: not revoked, expired or ephemeral."""
         return [
-            each for each in self.machines if not (each.is_revoked or each.is_ephemeral or 0 < each.expires_ms < now_ms)
+            machine
+            for machine in self.machines
+            if not (machine.is_revoked or machine.is_ephemeral or 0 < machine.expires_ms < now_ms)
         ]
 
 
@@ -142,11 +144,11 @@ class _SignedPage(Struct, frozen=True, array_like=True):
 
 @exported_from("zmesh.security")
 class Inventory:
-    """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``.
+    """Lists the machines and invitations of the mesh, as far as this machine knows them.
 
-    Membership only shows the nodes that are running. The inventory also lists machines that are off, expired or
-    revoked. Each holder of the authority knows those that it has admitted, and fetches the entries of the other holders
-    in signed pages.
+    Membership shows only the nodes that are running. The inventory also lists machines that are off, expired or
+    revoked. Each CA knows the machines that it has admitted, and the CAs exchange their entries in signed pages
+    (``page`` and ``add_pages``). The methods block on the disk, and raise ``KeystoreError``.
     """
 
     def __init__(
@@ -162,20 +164,22 @@ class Inventory:
 
     @cached_property
     def own(self) -> Mapping[str, bytes]:
-        """The names of this machine with their certificates, its first name first."""
+        """This machine's certificates by name, with its main name first."""
         return self._read_own()
 
     @cached_property
-    def _former_holders(self) -> set[str]:
+    def _former_cas(self) -> set[str]:
         """The machines that a ruling names and that are not CAs now. Any invitations that they created are void."""
         rulings = self.rulings.in_force()
-        holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
-        return {each.name for each in rulings if each.name} - holders - set(self.own if self._has_root_key else ())
+        present_cas = {ruling.name for ruling in rulings if ruling.standing is Standing.AUTHORITY}
+        if self._has_root_key:
+            present_cas.update(self.own)
+        return {ruling.name for ruling in rulings if ruling.name} - present_cas
 
     def _records(self, now_ms: int) -> InventoryRecords:
         """All that this machine knows, without the machines that a ruling has forgotten."""
         records = self._all_records(now_ms)
-        return replace(records, machines=tuple(each for each in records.machines if not self._is_released(each)))
+        return replace(records, machines=tuple(entry for entry in records.machines if not self._is_released(entry)))
 
     def _is_released(self, entry: MachineEntry) -> bool:
         """Whether a ruling has forgotten this machine.
@@ -186,20 +190,24 @@ class Inventory:
         return is_released and not is_revoked(entry, self.rulings)
 
     def _all_records(self, now_ms: int) -> InventoryRecords:
+        """Merge the inventory file, the ledger and the known certificates. Forgotten machines are included."""
         main_name = next(iter(self.own), "")
         # Read in the opposite order to ``prune``. Otherwise, a machine could appear only in the ledger, and would look
         # permanent.
         stored = self._file.read()
         issued = self._ledger.read().entries()
-        invitations = tuple(replace(each, by=main_name) for each in issued.invitations)
+        invitations = tuple(replace(invitation, by=main_name) for invitation in issued.invitations)
         members = self._entries_of(self.rulings.members())
-        own = [replace(each, home=main_name) if each.name != main_name else each for each in self._entries_of(self.own)]
+        own = [
+            replace(entry, home=main_name) if entry.name != main_name else entry for entry in self._entries_of(self.own)
+        ]
         return combined((stored, InventoryRecords((*issued.machines, *members, *own), invitations)), now_ms)
 
     def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int, slack_ms: int = 0) -> None:
-        """Store that nodes were heard. Each has its name, its certificate, its software and the time.
+        """Record when these nodes were last in contact.
 
-        See ``InventoryFile.add`` for ``slack_ms``.
+        Each item of ``heard`` is ``(node_id, certificate, software, contact_ms)``. The file is not rewritten if only
+        contact times would change, and by at most ``slack_ms``.
         """
         entries = [
             replace(entry, software=software, contact_ms=at_ms)
@@ -216,23 +224,22 @@ class Inventory:
         """
         entries = self._file.read().machines
         absent = [
-            each
-            for each in entries
-            if is_ephemeral(each.certificate) and each.name not in present and each.name not in self.own
-            if not is_revoked(each, self.rulings)
+            entry
+            for entry in entries
+            if is_ephemeral(entry.certificate) and entry.name not in present and entry.name not in self.own
+            if not is_revoked(entry, self.rulings)
         ]
-        departed = sorted((each for each in absent if each.contact_ms), key=lambda each: each.contact_ms)
-        forgotten = [
-            *filter(self._is_released, entries),
-            *departed[:-MAX_DEPARTED],
-            *(each for each in absent if max(each.contact_ms, each.issued_ms) < gone_before_ms),
-        ]
+        departed = sorted((entry for entry in absent if entry.contact_ms), key=lambda entry: entry.contact_ms)
+        released = [entry for entry in entries if self._is_released(entry)]
+        surplus = departed[:-MAX_DEPARTED]
+        long_gone = [entry for entry in absent if max(entry.contact_ms, entry.issued_ms) < gone_before_ms]
+        forgotten = released + surplus + long_gone
         if not forgotten:
             return
         # Prune the ledger first, because only the inventory knows which machines are ephemeral.
         if self._has_ledger:
             self._ledger.forget(forgotten, now_ms)
-        self._file.remove({(each.name, each.holder) for each in forgotten})
+        self._file.remove({(entry.name, entry.holder) for entry in forgotten})
 
     def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
         """Yield an entry for the machine of each node. Invalid certificates are skipped."""
@@ -246,41 +253,43 @@ class Inventory:
     # -- for people ----------------------------------------------------------------------------------------------------
 
     def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
-        """The machines and the invitations. Warnings take the time to read the policy.
+        """List all machines and invitations.
 
         Pass ``warns=False`` to omit the warnings about roles, so that the policy need not be parsed.
         """
         records = self._records(now_ms)
         changes = self.rulings.role_changes()
-        machines = [self._machine(entry, changes) for entry in records.machines]
-        if warns and any(each.roles for each in machines):
+        machines = [self._describe_machine(entry, changes) for entry in records.machines]
+        if warns and any(machine.roles for machine in machines):
             named = named_roles(self.rulings)
             machines = [
-                each if each.is_revoked else replace(each, warnings=role_warnings(each.roles or (), named))
-                for each in machines
+                machine if machine.is_revoked else replace(machine, warnings=role_warnings(machine.roles or (), named))
+                for machine in machines
             ]
         machines += self._only_revoked(records, machines)
         users = users_by_label(records)
-        invitations = tuple(self._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations)
-        return InventoryListing(tuple(sorted(machines, key=lambda each: each.name)), invitations)
+        invitations = tuple(
+            self._status_of(invitation, users.get(invitation.label, []), now_ms) for invitation in records.invitations
+        )
+        return InventoryListing(tuple(sorted(machines, key=lambda machine: machine.name)), invitations)
 
     def alone(self, now_ms: int, why: str) -> InventoryListing:
-        """The listing of a machine that cannot ask the other holders of the authority, for this reason.
+        """List the inventory from local files only, when the other CAs cannot be asked.
 
-        The other CAs are reported as unreached, with ``why`` as the explanation.
+        The result reports those CAs as unreached, with ``why`` as the explanation.
         """
         listing = self.listing(now_ms)
-        holders = [
-            each.name
-            for each in listing.expected(now_ms)
-            if each.has_authority and not each.home and each.name not in self.own
+        other_cas = [
+            machine.name
+            for machine in listing.expected(now_ms)
+            if machine.has_authority and not machine.home and machine.name not in self.own
         ]
-        if not (holders or self._has_root_key):
-            holders = [FOUNDER]
-        return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
+        if not (other_cas or self._has_root_key):
+            other_cas = [FOUNDER]
+        return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in other_cas)))
 
     def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
-        """The reach of a decision that was only stored on this machine, for this reason.
+        """Report which machines have not received a change, because it was only stored on this machine.
 
         Each other machine for which ``concerns(name)`` is true is reported as unreached, with ``why`` as the
         explanation.
@@ -290,15 +299,16 @@ class Inventory:
         # listing cannot be read.
         with suppress(KeystoreError):
             names = dict.fromkeys(self.rulings.members())
-            names = dict.fromkeys(each.name for each in self.listing(now_ms, warns=False).expected(now_ms))
+            names = dict.fromkeys(machine.name for machine in self.listing(now_ms, warns=False).expected(now_ms))
         others = [name for name in names if name not in self.own and concerns(name)]
-        return Reach(tuple(self.own)[:1], tuple(Unreached(name, "not_asked", why) for name in others))
+        reached = tuple(self.own)[:1]  # This machine is listed once, under its main name.
+        return Reach(reached, tuple(Unreached(name, "not_asked", why) for name in others))
 
     def warnings_of(self, roles: Sequence[str]) -> tuple[str, ...]:
-        """A sentence for each of these roles that the policy does not name."""
+        """Return a warning for each of these roles that the policy does not mention."""
         return role_warnings(roles, named_roles(self.rulings)) if roles else ()
 
-    def _machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
+    def _describe_machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
         """Build the public description of a machine from its entry, its certificate and the rulings about it."""
         names = KeyNames(entry.holder, entry.holder)
         roles = changes.given.get(entry.holder)
@@ -334,18 +344,26 @@ class Inventory:
 
     def _only_revoked(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
         """Machines that this one knows only by their revocation."""
-        holders = {each.holder for each in records.machines}
-        fingerprints = {each.fingerprint for each in machines}
+        holders = {entry.holder for entry in records.machines}
+        fingerprints = {machine.fingerprint for machine in machines}
         for ruling in self.rulings.in_force():
-            key = show_fingerprint(ruling.subject) if len(ruling.subject) == FINGERPRINT_BYTES else ""
-            is_listed = key in fingerprints if key else ruling.subject in holders
+            if len(ruling.subject) == FINGERPRINT_BYTES:
+                key = show_fingerprint(ruling.subject)
+                is_listed = key in fingerprints
+            else:
+                key = ""
+                is_listed = ruling.subject in holders
             if ruling.standing is Standing.REVOKED and not is_listed:
                 yield Machine(name=ruling.name, fingerprint=key, is_revoked=True)
 
     def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
         """Build the public description of an invitation. ``users`` are the machines that have joined with it."""
-        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(each, self.rulings) for each in users)
-        is_withdrawn = is_withdrawn or entry.by in self._former_holders
+        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(user, self.rulings) for user in users)
+        is_withdrawn = is_withdrawn or entry.by in self._former_cas
+        # An earlier version did not store the number of machines, so any use may have gone unrecorded.
+        has_unknown_users = entry.is_used
+        if entry.machines:
+            has_unknown_users = len(users) < entry.machines - entry.left
         return InvitationStatus(
             id=entry.label,
             by=entry.by,
@@ -353,8 +371,8 @@ class Inventory:
             expires_ms=entry.expires_ms,
             roles=without_mark(entry.roles),
             left=entry.left,
-            used_by=tuple(each.name for each in users),
-            has_unknown_users=len(users) < entry.machines - entry.left if entry.machines else entry.is_used,
+            used_by=tuple(user.name for user in users),
+            has_unknown_users=has_unknown_users,
             is_withdrawn=is_withdrawn,
             is_open=not is_withdrawn and entry.left > 0 and now_ms <= entry.expires_ms,
             is_ephemeral=EPHEMERAL_MARK in entry.roles,
@@ -363,7 +381,10 @@ class Inventory:
     # -- for other machines --------------------------------------------------------------------------------------------
 
     def page(self, authority: Authority, first: int, now_ms: int) -> tuple[bytes, int]:
-        """The signed entries from this index on, as many as fit. Also returns the next index, or 0 at the end."""
+        """Sign one page of entries for another machine, starting at the index ``first``.
+
+        Returns the page, and the index at which the next page starts, or 0 if there is none.
+        """
         records = self._records(now_ms)
         entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
         end = first
@@ -373,8 +394,8 @@ class Inventory:
             if free_bytes < 0:
                 break
             end += 1
-        machines = tuple(each for each in entries[first:end] if isinstance(each, MachineEntry))
-        invitations = tuple(each for each in entries[first:end] if isinstance(each, InvitationEntry))
+        machines = tuple(entry for entry in entries[first:end] if isinstance(entry, MachineEntry))
+        invitations = tuple(entry for entry in entries[first:end] if isinstance(entry, InvitationEntry))
         body = msgspec.msgpack.encode(InventoryRecords(machines, invitations))
         signed = msgspec.msgpack.encode(_SignedPage(body, *authority.sign_ruling(CONTEXT + body)))
         has_more = first < end < len(entries)
@@ -382,7 +403,7 @@ class Inventory:
         return signed, next_index
 
     def add_pages(self, pages: Iterable[bytes], now_ms: int) -> None:
-        """Store what a holder of the authority has sent. Raises ``ProtocolViolation`` if none has signed it."""
+        """Merge the pages from another CA into the file. Raises ``ProtocolViolation`` unless a CA has signed them."""
         self._file.add(combined(map(self._read_page, pages), now_ms), now_ms)
 
     def _read_page(self, data: bytes) -> InventoryRecords:
@@ -409,7 +430,7 @@ def users_by_label(records: InventoryRecords) -> dict[str, list[MachineEntry]]:
 
 
 def names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
-    """The names of a machine's keys. Without its certificate, the fingerprint is not known."""
+    """Return the hash and the fingerprint of a machine's keys. Without a certificate, the hash stands in for both."""
     with suppress(CertificateRefused):
         _, _, keys = prove(entry.certificate, *rulings.mesh)
         return keys.public_keys[0]
@@ -432,7 +453,7 @@ def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> boo
 
 
 def named_roles(rulings: Rulings) -> frozenset[str] | None:
-    """The roles that the policy in force or an observed one names. None without a policy that this version can read."""
+    """Return the roles that the enforced or the observed policy mentions, or None without a readable policy."""
     parties = _parties_of(rulings.policy)
     return frozenset(role for party in parties for role in party.roles) if parties else None
 
@@ -470,7 +491,7 @@ def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[s
 
 @exported_from("zmesh.security")
 def warnings_about(machines: Iterable[Machine]) -> list[str]:
-    """Each warning of these machines once, with the machines that it is about."""
+    """Group the warnings of these machines. Returns one line per warning, which names the affected machines."""
     names: dict[str, list[str]] = {}
     for machine in machines:
         for warning in machine.warnings:

@@ -43,7 +43,7 @@ class NameReuse(NameRules):
         if self._rulings.release_of(name, holder, 0) is None:
             return False
         entries = self._authority.inventory_records().machines
-        issued_ms = next((each.issued_ms for each in entries if (each.name, each.holder) == (name, holder)), 0)
+        issued_ms = next((entry.issued_ms for entry in entries if (entry.name, entry.holder) == (name, holder)), 0)
         return self._rulings.release_of(name, holder, issued_ms) is not None
 
     def named_by_policy(self) -> frozenset[str]:
@@ -54,7 +54,7 @@ class NameReuse(NameRules):
         # An earlier release is replaced too: its time may be ahead of this clock, and would cancel the new certificate.
         if self._authority.was_ephemeral(name, holder) or self._rulings.release_of(name, holder, 0) is not None:
             entries = self._authority.inventory_records().machines
-            latest_ms = max((each.issued_ms for each in entries if each.name == name), default=0)
+            latest_ms = max((entry.issued_ms for entry in entries if entry.name == name), default=0)
             # Sign through a separate ``Rulings`` object. The node's own object then sees the release as new when it
             # rereads the file, and the node announces the release to its peers.
             administration = Administration(self._authority, self._rulings.reopened(), [self._own])

@@ -51,14 +51,12 @@ class DiallerProof(HoldsSecrets):
         """The packet that proves this node's identity. Raises ``ValueError`` if the listener is another node."""
         listener_new_key = packet[:KEY_BYTES]
         transcript = self._transcript + listener_new_key + binding
-        if not hmac.compare_digest(
-            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
-        ):
+        expected = _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
+        if not hmac.compare_digest(packet[KEY_BYTES:], expected):
             raise ValueError("the process listening at that address does not have the node's key")
         public = z85_decode(self._public_key)
-        return public + _proof(
-            shared_key(self._secret_key, z85_encode(listener_new_key)), _DIALLER, transcript + public
-        )
+        key = shared_key(self._secret_key, z85_encode(listener_new_key))
+        return public + _proof(key, _DIALLER, transcript + public)
 
 
 class ListenerProof(HoldsSecrets):
@@ -77,12 +75,12 @@ class ListenerProof(HoldsSecrets):
     def dialler(self, packet: bytes) -> bytes:
         """The public key that the dialler has proved to be its own (not in Z85). Raises ``ValueError``."""
         public = packet[:KEY_BYTES]
-        if len(packet) != PROOF_BYTES or not hmac.compare_digest(
-            packet[KEY_BYTES:],
-            _proof(shared_key(self._new_secret, z85_encode(public)), _DIALLER, self._transcript + public),
-        ):
-            raise ValueError("the peer could not prove that it owns its key")
-        return public
+        if len(packet) == PROOF_BYTES:
+            key = shared_key(self._new_secret, z85_encode(public))
+            expected = _proof(key, _DIALLER, self._transcript + public)
+            if hmac.compare_digest(packet[KEY_BYTES:], expected):
+                return public
+        raise ValueError("the peer could not prove that it owns its key")
 
 
 def _new_keys() -> tuple[bytes, bytes]:

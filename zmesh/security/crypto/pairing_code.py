@@ -48,6 +48,7 @@ def show_code(code: str) -> str:
 def parse_code(text: str) -> str | None:
     """Decode a code that a user has typed, with or without spaces and dashes. None if it is not one."""
     digits = "".join(str(unicodedata.decimal(c)) for c in text if c.isdecimal())
+    # "Pd" is the Unicode category of all dashes.
     others = {c for c in text if not c.isdecimal() and not c.isspace() and unicodedata.category(c) != "Pd"}
     return digits if len(digits) == CODE_DIGITS and not others else None
 

@@ -128,12 +128,12 @@ class Sealer:
         """When this node's certificate or the reader's expires, whichever is first. Raises as ``seal`` does."""
         identity = self._identity()
         _, own, _ = prove(identity.certificate, identity.mesh_id, identity.authority_public)
-        return min(own.not_after_ms, self._verified(reader).not_after_ms)
+        return min(own.not_after_ms, self._verify_reader(reader).not_after_ms)
 
     def _public_key(self, node_id: str) -> PublicKey:
-        return PublicKey(z85_decode(self._verified(node_id).curve_public))
+        return PublicKey(z85_decode(self._verify_reader(node_id).curve_public))
 
-    def _verified(self, node_id: str) -> VerifiedCertificate:
+    def _verify_reader(self, node_id: str) -> VerifiedCertificate:
         certificate = self.certificate_of(node_id)
         if certificate is None:
             raise UsageError(
@@ -152,7 +152,7 @@ class Sealer:
 
     def open(self, sealed: bytes, purpose: str) -> Unsealed:
         """Decrypt data that was sealed for this node and purpose. Raises ``Refused`` with the reason if it cannot."""
-        envelope = self._checked(sealed)
+        envelope = self._verify_envelope(sealed)
         if envelope.purpose != purpose:
             raise Refused(
                 f"the data was sealed (encrypted) by {envelope.sender} for the purpose {envelope.purpose!r}, not for "
@@ -205,7 +205,7 @@ class Sealer:
         """
         return hashlib.blake2b(self._identity().gate_secret, person=b"zmesh members 1").digest()
 
-    def _checked(self, sealed: bytes) -> _Envelope:
+    def _verify_envelope(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
         signature = sealed[len(MAGIC) : len(MAGIC) + SIGNATURE_BYTES]
         body = sealed[len(MAGIC) + SIGNATURE_BYTES :]

@@ -35,10 +35,12 @@ def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
 
 def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
     """Yield a sentence with ``verb`` for each right that ``one`` grants and ``other`` does not fully grant."""
+    # Group the rights by party. The inner dictionaries serve as ordered sets.
     granted: dict[str, dict[tuple[Act, str], None]] = {}
     for grant in one.grants:
         granted.setdefault(grant.party, {})[grant.act, grant.target] = None
     for party, rights in granted.items():
+        # This actor stands for any member of the party.
         member = Actor("", party=party)
         lacking = [right for right in rights if other.find(member, *right) is None]
         if lacking and rights.keys() >= set(EVERYTHING):
@@ -46,8 +48,13 @@ def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
             continue
         for act, target in lacking:
             # Say "all of" if the other policy grants a part of the pattern.
-            qualifier = "all of " if act is not Act.SEND and other.grants_of(member, act, target) else ""
-            yield f"{party} {verb} {act}" + ("" if act is Act.ADMINISTER else f" {qualifier}{target}")
+            is_partial = act is not Act.SEND and other.grants_of(member, act, target)
+            if act is Act.ADMINISTER:
+                yield f"{party} {verb} {act}"
+            elif is_partial:
+                yield f"{party} {verb} {act} all of {target}"
+            else:
+                yield f"{party} {verb} {act} {target}"
 
 
 def _members(one: Policy, other: Policy, verb: str) -> Iterator[str]:

@@ -148,41 +148,48 @@ class AccessControl:
         # A stored message may outlast the certificate of the ephemeral machine that sent it. This callback returns the
         # roles of such a certificate, which the message keeps unless the machine is revoked.
         self.former_roles_of = roles_of
+        # This callback returns why a certificate was revoked, or "" if it was not.
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
         # These combinations of sending node, sending agent and local receiving agent are known to be allowed.
         self.admitted: dict[tuple[str, int, int], None] = {}
         # Guests are local agents that call on behalf of other processes. They are checked like agents of another node.
         self.guests: set[int] = set()
+
         self.enforced: Policy | None = None  # the policy in force
         self.observed: Policy | None = None
         # This is the enforced policy, or else the observed one. While it is None, nothing needs to be checked.
         self.policy: Policy | None = None
+
         # These callbacks run after a policy or a role has changed.
         self.on_policy: list[Callable[[], None]] = []
         # These callbacks run just before a new policy is installed.
         self.before_policy: list[Callable[[], None]] = []
         # These callbacks run after ``is_suspended`` has changed.
         self.on_suspension: list[Callable[[], None]] = []
+
         # These count, since the node's start, what was refused, and what only an observed policy would refuse.
         self.refused_total = 0
         self.observed_total = 0
         # These callbacks get a node and its agent when that agent is allowed to send.
         self.on_sender: list[Callable[[str, int], None]] = []
+
         self._own = own
         self._directory = directory
         self._roles_of = roles_of
         # These combinations of node, group and agent are known to be allowed to publish.
         self._publishers: dict[tuple[str, str | None, int], None] = {}
         self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
+
         # The keys are the fields ``node``, ``what`` and ``observed`` of a ``Refusal``.
         self._refusals: Counter[tuple[str, str, str]] = Counter()
         # Other nodes have audited these refusals, and have passed them on when they left.
         self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()
+
         # These acts were allowed before the agent's record had arrived. The observed policy judges them once it has.
         # The keys are the node, the agent and the act.
         self._unevaluated: dict[tuple[str, int | None, str], Callable[[], object]] = {}
         # While a new policy is being parsed, only these nodes get decisions.
-        self._while_reading: Container[str] | None = None
+        self._known_while_parsing: Container[str] | None = None
         # This counts messages by their node, and by the agent that they falsely named as their sender.
         self.impostors: Counter[tuple[str, int]] = Counter()
         self._has_audit = True
@@ -195,7 +202,7 @@ class AccessControl:
         self.enforced = policy
         self.observed = beside
         self.policy = self.enforced or self.observed
-        self._while_reading = None
+        self._known_while_parsing = None
         self._refusals.clear()
         self.logged_elsewhere.clear()
         self._unevaluated.clear()
@@ -211,19 +218,21 @@ class AccessControl:
 
         A node that was offline may have an outdated policy, and must not use it to check the members that it now meets.
         """
-        if self._while_reading is None:
-            self._while_reading = known
+        if self._known_while_parsing is None:
+            self._known_while_parsing = known
             self.mesh_changed()
 
     def end_waiting(self) -> None:
         """Continue with the present policy, since the new one cannot be read."""
-        if self._while_reading is not None:
-            self._while_reading = None
+        if self._known_while_parsing is not None:
+            self._known_while_parsing = None
             self.rights_changed()
 
     def must_wait(self, node_id: str) -> bool:
         """Whether nothing is decided about a node until a new policy has been read."""
-        return self._while_reading is not None and node_id != self._own and node_id not in self._while_reading
+        return (
+            self._known_while_parsing is not None and node_id != self._own and node_id not in self._known_while_parsing
+        )
 
     def rights_changed(self) -> None:
         """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
@@ -238,7 +247,7 @@ class AccessControl:
         self._publishers.clear()
         self._actors.clear()
         for node_id, agent_id, what in list(self._unevaluated):
-            if self._knows(node_id, agent_id):
+            if self._has_records_of(node_id, agent_id):
                 evaluate = self._unevaluated.pop((node_id, agent_id, what))
                 evaluate()
 
@@ -260,7 +269,8 @@ class AccessControl:
             self._was_suspended = self.is_suspended
             for call in self.on_suspension:
                 call()
-        if not self._has_audit and self.observed is not None and self.observed.needs_audit and not self.is_suspended:
+        observed_needs_audit = self.observed is not None and self.observed.needs_audit
+        if observed_needs_audit and not self._has_audit and not self.is_suspended:
             self._count(self._own, "work without an audit log", 1, is_allowed=True, would_be=False)
 
     def count_impostor(self, node_id: str, agent_id: int) -> None:
@@ -279,12 +289,13 @@ class AccessControl:
         """
         if self.is_suspended or self.must_wait(node_id):
             return None
+        # Agents of this node may always send to each other, unless the sender is a guest.
         if node_id != self._own or from_agent in self.guests:
-            if self._is_anothers(node_id, from_agent):
+            if self._belongs_to_other_node(node_id, from_agent):
                 return None
             if self.policy is not None:
                 rule = partial(self._lets_send, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
-                verdict = self._decide(node_id, from_agent, _words(*self._what_is(to_agent)), rule, count)
+                verdict = self._decide(node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count)
                 if not verdict:
                     return verdict
         if len(self.admitted) >= MAX_ADMITTED:
@@ -303,7 +314,7 @@ class AccessControl:
             if group:
                 return self.may_publish(node_id, group, from_agent)
             return self.may_send(node_id, from_agent, to_agent)
-        if self.is_suspended or self._while_reading is not None:
+        if self.is_suspended or self._known_while_parsing is not None:
             return None
 
         def rule(policy: Policy) -> object:
@@ -313,8 +324,8 @@ class AccessControl:
             return policy.find_for_message(sender, self._actor(policy, self._own, to_agent))
 
         if group:
-            return self._evaluate(node_id, _words(Act.PUBLISH, group), rule)
-        return self._evaluate(node_id, _words(*self._what_is(to_agent)), rule)
+            return self._evaluate(node_id, _describe_act(Act.PUBLISH, group), rule)
+        return self._evaluate(node_id, _describe_act(*self._act_to_reach(to_agent)), rule)
 
     def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
         """Whether the registry lists the sender with this certificate's name and roles.
@@ -322,7 +333,7 @@ class AccessControl:
         It does not if the sender is gone or forgotten, or if a machine with other rights has its name now.
         """
         certified = name_in_policy(node_id, certificate), self.former_roles_of(node_id, certificate)
-        return self._knows(node_id, agent_id) and self._name_and_roles(node_id) == certified
+        return self._has_records_of(node_id, agent_id) and self._name_and_roles(node_id) == certified
 
     def would_admit(
         self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str, certificate: bytes = b""
@@ -342,17 +353,17 @@ class AccessControl:
         receiver = self._actor(policy, self._own, to_agent)
         return policy.find_for_message(sender, receiver) is not None
 
-    def _what_is(self, agent_id: int) -> tuple[Act, str]:
+    def _act_to_reach(self, agent_id: int) -> tuple[Act, str]:
         """The act and the target of a message to an agent of this node, in the words of a policy."""
         agent = self._directory.agents_of(self._own).get(agent_id)
         claimed = _claims_of(agent) if agent is not None else ()
         return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
 
-    def _is_anothers(self, node_id: str, agent_id: int) -> bool:
+    def _belongs_to_other_node(self, node_id: str, agent_id: int) -> bool:
         """Whether the registry lists the agent on a node other than ``node_id``."""
         return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
 
-    def _knows(self, node_id: str, agent_id: int | None) -> bool:
+    def _has_records_of(self, node_id: str, agent_id: int | None) -> bool:
         """Whether everything is known that decides what the agent may do."""
         is_known = self._directory.certificate_of(node_id) is not None
         return is_known and (not agent_id or agent_id in self._directory.agents_of(node_id))
@@ -405,11 +416,11 @@ class AccessControl:
         if node_id == self._own:
             # A forbidden member of a queue group would take this node's messages from the allowed members.
             return act is not Act.SUBSCRIBE or self.allows(act, target, agent_id)
-        if agent_id is not None and self._is_anothers(node_id, agent_id):
+        if agent_id is not None and self._belongs_to_other_node(node_id, agent_id):
             return None
         if self.policy is None:
             return True
-        return self._decide(node_id, agent_id, _words(act, target), self._rule(node_id, agent_id, act, target))
+        return self._decide(node_id, agent_id, _describe_act(act, target), self._rule(node_id, agent_id, act, target))
 
     def may_here(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
         """Whether other nodes allow this to an agent of this node.
@@ -418,7 +429,7 @@ class AccessControl:
         """
         if self.policy is None:
             return True
-        return self._evaluate(self._own, _words(act, target), self._rule(self._own, agent_id, act, target))
+        return self._evaluate(self._own, _describe_act(act, target), self._rule(self._own, agent_id, act, target))
 
     def check(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> None:
         """Raises ``Refused`` unless ``may_here`` is true, so that the user knows at once."""
@@ -426,7 +437,7 @@ class AccessControl:
             raise Refused(self.explain(self._own, act, target))
 
     def explain(self, who: str, act: Act, target: str) -> str:
-        """See ``explain_refusal``."""
+        """Return the error text for a refused act, with the line of the policy that would allow it."""
         return explain_refusal(who, act, target, self.enforced)
 
     def check_below(self, act: Act, prefix: str) -> None:
@@ -436,7 +447,7 @@ class AccessControl:
             return policy.allows_below(self._actor(policy, self._own, None), act, prefix)
 
         pattern = pattern_below(prefix)
-        if not self._evaluate(self._own, _words(act, pattern), rule):
+        if not self._evaluate(self._own, _describe_act(act, pattern), rule):
             raise Refused(explain_refusal(self._own, act, pattern, self.enforced, shown=f"{prefix}..."))
 
     def allows(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
@@ -460,7 +471,7 @@ class AccessControl:
         """Like ``may_hold``, and a refusal is counted for the writer."""
         if value is not None and is_sealed(value):
             return True
-        return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda by: not by.needs_seal(key))
+        return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda policy: not policy.needs_seal(key))
 
     def may_hold(self, key: str, value: bytes | None) -> bool:
         """Whether a key of shared state may have this value. The policy may require it to be sealed."""
@@ -479,14 +490,16 @@ class AccessControl:
     ) -> None:
         """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
         rule = partial(self._lets_roles, roles=roles, act=act, target=target, reached=reached)
-        if not self._evaluate(who or self._own, _words(act, target), rule):
+        if not self._evaluate(who or self._own, _describe_act(act, target), rule):
             raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
 
     def _lets_roles(
         self, policy: Policy, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int]
     ) -> bool:
         actor = Actor("", roles)
-        if (act is not Act.SEND or target == EVERYONE) and policy.find(actor, act, target) is not None:
+        # A policy cannot name a single agent, so a message to one is decided by ``reached`` alone.
+        is_nameable = act is not Act.SEND or target == EVERYONE
+        if is_nameable and policy.find(actor, act, target) is not None:
             return True
         return bool(reached) and all(self._may_reach(policy, actor, agent_id) for agent_id in reached)
 
@@ -517,7 +530,7 @@ class AccessControl:
 
         The requester already knows that the agent exists, so the message may name the missing line of the policy.
         """
-        act, target = self._what_is(to_agent)
+        act, target = self._act_to_reach(to_agent)
         if act is Act.ASK and not self.allows(Act.OFFER, target):
             return self.explain(self._own, Act.OFFER, target)
         return self.explain(node_id, act, target)
@@ -557,7 +570,9 @@ class AccessControl:
     def count_replica_refusal(self) -> None:
         """Count a refusal if this node may store shared state for others, but the observed policy would forbid it."""
         if self.may_replicate_state(self._own):
-            self._evaluate(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
+            self._evaluate(
+                self._own, KEEP_STATE, lambda policy: policy.keeps_state(self._actor(policy, self._own, None))
+            )
 
     def actor_of(self, node_id: str) -> Actor:
         """The node with all of its agents, as the subject of a decision."""
@@ -569,7 +584,8 @@ class AccessControl:
         The node's agents are unknown, so the actor gets each capability that a party lists and the node may offer.
         """
         capabilities = (name for party in policy.parties.values() for name in party.capabilities)
-        roles = (self.former_roles_of if is_former else self._roles_of)(node_id, certificate)
+        roles_of = self.former_roles_of if is_former else self._roles_of
+        roles = roles_of(node_id, certificate)
         return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
 
     def may_offer(self, node_id: str, capability: str) -> bool:
@@ -613,7 +629,7 @@ class AccessControl:
 
         While either is missing, return None instead of refusing, because the missing data may still grant the right.
         """
-        if self._knows(node_id, agent_id):
+        if self._has_records_of(node_id, agent_id):
             return self._evaluate(node_id, what, rule, count)
         if self.enforced is not None and not rule(self.enforced):
             return None
@@ -656,7 +672,7 @@ class AccessControl:
         return [Refusal(node, what, count, observed) for (node, what, observed), count in self._refusals.most_common()]
 
 
-def _words(act: Act, target: str) -> str:
+def _describe_act(act: Act, target: str) -> str:
     """Describe an act for the list of refusals and the audit log. Watching is described as subscribing."""
     if act is Act.ADMINISTER:
         return str(act)
@@ -684,7 +700,7 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
         return explain_refused_message(who, int(target.removeprefix("agent ")))
     other = other_lines_for(policy, act, target) if policy is not None else ""
     needs = f"in addition to {other}, it needs" if other else "it needs"
-    what = _words(act, shown or target)
+    what = _describe_act(act, shown or target)
     # ``may.watch`` is advised only where it is in use, since all nodes must be upgraded for it.
     has_watchers = policy is not None and policy.has_watchers
     if act is Act.SUBSCRIBE and has_watchers:

@@ -38,7 +38,9 @@ class PolicyHistory:
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
+        # The signed orders that are not on the disk yet, by number.
         self._unstored: dict[int, bytes] = {}
+        # The text of the policy that the last order has enforced.
         self._in_force = b""
 
     def record(self, policy: SignedPolicy) -> None:
@@ -46,7 +48,8 @@ class PolicyHistory:
         before = self._in_force
         self._in_force, _ = texts_of(policy.order)
         if before != self._in_force:
-            self._unstored = dict([*self._unstored.items(), (policy.order.number, policy.data)][-MAX_VERSIONS:])
+            unstored = [*self._unstored.items(), (policy.order.number, policy.data)]
+            self._unstored = dict(unstored[-MAX_VERSIONS:])
 
     def store(self) -> None:
         """Write the orders that were recorded, and delete the oldest."""

@@ -12,6 +12,10 @@
     examples = ["family may ask clean", "robots may not publish to control.>"]
 
 Everything unknown is an error, so that a mistake never allows more than was meant.
+
+Each section defines a *party*: a set of machines, roles or agents with the same permissions (see ``rules.py``).
+``tomllib`` parses the text but reports no line numbers, so ``_LineFinder`` scans the text again for those. ``_Reader``
+then validates the tables, and collects their problems, so that the user sees them together.
 """
 
 from __future__ import annotations
@@ -308,28 +312,9 @@ class _Reader:
 
     def read(self, tables: Mapping[str, Any], *, is_signed: bool) -> Policy:
         for name, table in tables.items():
-            if name == "examples":
-                self._examples += self._strings((name,), table, "sentences")
-            elif name in self._settings:
-                self._settings[name]((name,), table)
-            elif isinstance(table, dict):
-                self._read_party(name, table)
-            else:
-                is_repeated = isinstance(table, list) and all(isinstance(each, dict) for each in table)
-                advice = (
-                    f"write it as [{name}], in single brackets"
-                    if is_repeated
-                    else "add a header such as [robots] above it"
-                )
-                self._report((name,), f"{name!r} is outside any [section]: {advice}")
-        if not self._grants and not self.problems:
-            self._report(
-                (),
-                f"the policy is empty, so it would deny everything: add a section such as [{EVERYONE}] with a rule "
-                "such as may.ask",
-            )
-        elif all(grant.act is Act.WATCH for grant in self._grants) and not self.problems:
-            self._report((), "the policy has only may.watch, so there would be nothing to watch: add may.publish-to")
+            self._read_top_level(name, table)
+        if not self.problems:
+            self._check_not_empty()
         self._check_names()
         policy = Policy(
             list(self._parties.values()),
@@ -344,6 +329,31 @@ class _Reader:
             self._check_state_holders(policy)
             self._check_examples(policy)
         return policy
+
+    def _read_top_level(self, name: str, value: Any) -> None:
+        """Read one top-level key: the examples, a setting, or the section of a party."""
+        if name == "examples":
+            self._examples += self._strings((name,), value, "sentences")
+        elif name in self._settings:
+            self._settings[name]((name,), value)
+        elif isinstance(value, dict):
+            self._read_party(name, value)
+        else:
+            advice = "add a header such as [robots] above it"
+            # A header in double brackets produces a list of tables.
+            if isinstance(value, list) and all(isinstance(item, dict) for item in value):
+                advice = f"write it as [{name}], in single brackets"
+            self._report((name,), f"{name!r} is outside any [section]: {advice}")
+
+    def _check_not_empty(self) -> None:
+        if not self._grants:
+            self._report(
+                (),
+                f"the policy is empty, so it would deny everything: add a section such as [{EVERYONE}] with a rule "
+                "such as may.ask",
+            )
+        elif all(grant.act is Act.WATCH for grant in self._grants):
+            self._report((), "the policy has only may.watch, so there would be nothing to watch: add may.publish-to")
 
     def _read_audit(self, path: KeyPath, value: Any) -> None:
         if value not in (_REFUSE, _CONTINUE):
@@ -383,7 +393,7 @@ class _Reader:
         """The strings of a list, with their lines. A single string needs no brackets."""
         key = ".".join(path[1:] or path)
         values = [value] if isinstance(value, str) else value
-        if not isinstance(values, list) or not all(isinstance(each, str) for each in values):
+        if not isinstance(values, list) or not all(isinstance(item, str) for item in values):
             self._report(path, f'{key} must be a list of quoted {what}: {key} = ["...", "..."]')
             return []
         if not values:
@@ -429,22 +439,11 @@ class _Reader:
     def _members(self, path: KeyPath, value: Any) -> Iterator[str]:
         kind = path[-1]
         for line, text in self._strings(path, value, _MEMBERS[kind]):
-            if "*" in text or ">" in text:
-                problem = f"{text!r} in {kind} must be a single name: " + (
-                    "a joining machine chooses its own name, so a wildcard would match any machine. Use a role instead"
-                    if kind == "nodes"
-                    else "wildcards are only allowed in 'may' rules"
-                )
-            elif kind == "nodes" and (not NAME_PATTERN.fullmatch(text) or "/" in text):
-                problem = f"{text!r} is not a machine name (see 'zmesh members', and omit any '/...' suffix)"
-                if "," in text:
-                    problem = f"{text!r} contains more than one name: {_SEVERAL}"
-            elif kind == "roles" and len(text) > MAX_ROLE_LENGTH:
-                problem = f"a role name can have at most {MAX_ROLE_LENGTH} characters"
+            problem = _member_problem(kind, text)
+            if problem:
+                self.problems.append(PolicyProblem(line, problem))
             else:
                 yield text
-                continue
-            self.problems.append(PolicyProblem(line, problem))
 
     def _read_grants(self, party: str, table: Any) -> None:
         path = (party, "may")
@@ -556,6 +555,22 @@ class _Reader:
                 continue
             if problem := example_problem(example, policy):
                 self.problems.append(PolicyProblem(line, problem))
+
+
+def _member_problem(kind: str, text: str) -> str:
+    """Explain why a name is invalid in the list "nodes", "roles" or "capabilities". Returns "" if it is valid."""
+    if "*" in text or ">" in text:
+        reason = "wildcards are only allowed in 'may' rules"
+        if kind == "nodes":
+            reason = "a joining machine chooses its own name, so a wildcard would match any machine. Use a role instead"
+        return f"{text!r} in {kind} must be a single name: {reason}"
+    if kind == "nodes" and (not NAME_PATTERN.fullmatch(text) or "/" in text):
+        if "," in text:
+            return f"{text!r} contains more than one name: {_SEVERAL}"
+        return f"{text!r} is not a machine name (see 'zmesh members', and omit any '/...' suffix)"
+    if kind == "roles" and len(text) > MAX_ROLE_LENGTH:
+        return f"a role name can have at most {MAX_ROLE_LENGTH} characters"
+    return ""
 
 
 def _hint(key: str) -> str:

@@ -208,16 +208,20 @@ class PatternIndex:
         Each literal word of ``wanted`` rules out the patterns that have neither that word nor a wildcard at its
         position. This method uses the word that leaves the fewest patterns.
         """
-        best: tuple[Sequence[int], ...] = (range(len(self._patterns)),)
+        fewest: tuple[Sequence[int], ...] = (range(len(self._patterns)),)
         # These patterns have ended with ``>`` at or before the current position, so they fit every later word.
         ended: list[Sequence[int]] = []
-        for at in range(0, len(wanted), 2):
-            if rest := self._with.get((at, REST)):
-                ended.append(rest)
-            if wanted[at] not in (ONE, REST):
-                fitting = (self._with.get((at, wanted[at]), ()), self._with.get((at, ONE), ()), *ended)
-                best = min(fitting, best, key=lambda lists: sum(map(len, lists)))
-        return chain(*best)
+        for position in range(0, len(wanted), 2):
+            if ending_here := self._with.get((position, REST)):
+                ended.append(ending_here)
+            if wanted[position] not in (ONE, REST):
+                fitting = (
+                    self._with.get((position, wanted[position]), ()),
+                    self._with.get((position, ONE), ()),
+                    *ended,
+                )
+                fewest = min(fitting, fewest, key=lambda lists: sum(map(len, lists)))
+        return chain(*fewest)
 
 
 # -- decisions ---------------------------------------------------------------------------------------------------------
@@ -270,10 +274,11 @@ class Policy:
         sealed: Iterable[str] = (),
         sealed_groups: Iterable[str] = (),
     ) -> None:
-        """``examples`` is their number. With ``needs_audit``, a node allows nothing while its audit log fails.
+        """Create a policy from its parts. ``read_policy`` creates one from a TOML file.
 
-        ``sealed`` has the keys of shared state, or patterns of them, whose values must be sealed. ``sealed_groups`` has
-        the groups whose messages must be.
+        ``examples`` is the number of examples in the file. With ``needs_audit``, a node allows nothing while its audit
+        log fails. ``sealed`` and ``sealed_groups`` have the names or patterns of the keys and groups whose data must be
+        encrypted end to end.
         """
         self.parties = {party.name: party for party in parties}
         """The parties, by name."""
@@ -303,9 +308,17 @@ class Policy:
         for grant in self.grants:
             granted.setdefault((grant.party, grant.act), []).append(grant)
         self._granted = {(name, act): Grants(act, found) for (name, act), found in granted.items()}
-        # This maps a selector, such as ("role", "family"), to the parties that list it, with their positions.
-        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}
-        for at, party in enumerate(self.parties.values()):
+        self._listing = self._index_selectors()
+
+        # These caches hold the results of ``_rights_of``, ``find`` and ``find_for_message``.
+        self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
+        self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}
+        self._messages: dict[tuple[Actor, Actor], Grant | None] = {}
+
+    def _index_selectors(self) -> dict[tuple[str, str], list[tuple[int, Party]]]:
+        """Map each selector, such as ("role", "family"), to the parties that list it, with their order in the file."""
+        listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}
+        for position, party in enumerate(self.parties.values()):
             if party.name == EVERYONE:
                 continue
             for kind, names in (
@@ -315,15 +328,13 @@ class Policy:
                 ("capability", party.capabilities),
             ):
                 for name in names:
-                    self._listing.setdefault((kind, name), []).append((at, party))
-        self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
-        self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}
-        self._messages: dict[tuple[Actor, Actor], Grant | None] = {}
+                    listing.setdefault((kind, name), []).append((position, party))
+        return listing
 
     def actor(self, node: str, roles: tuple[str, ...], claimed: Iterable[str] = ()) -> Actor:
         """An agent of that node, with the capabilities that it claims and that the node may offer."""
         bare = Actor(node, roles)
-        return Actor(node, roles, tuple(each for each in claimed if self.find(bare, Act.OFFER, each) is not None))
+        return Actor(node, roles, tuple(name for name in claimed if self.find(bare, Act.OFFER, name) is not None))
 
     def find(self, actor: Actor, act: Act, target: str = ANYTHING) -> Grant | None:
         """The grant that allows an act, or None. If ``target`` is a pattern, the grant covers all that it matches.
@@ -334,7 +345,8 @@ class Policy:
         try:
             return self._decisions[key]
         except KeyError:
-            found = next(filter(None, (each.covering(target) for each in self._rights_of(actor, act))), None)
+            matches = (grants.covering(target) for grants in self._rights_of(actor, act))
+            found = next(filter(None, matches), None)
             _remember(self._decisions, key, found)
             return found
 
@@ -360,7 +372,7 @@ class Policy:
 
     def grants_of(self, actor: Actor, act: Act, target: str | None = None) -> list[Grant]:
         """An actor's grants of one act, in the order of the file. With ``target``, those that allow some of it."""
-        found = (each.all if target is None else each.overlapping(target) for each in self._rights_of(actor, act))
+        found = (grants.all if target is None else grants.overlapping(target) for grants in self._rights_of(actor, act))
         return sorted(chain(*found), key=lambda grant: grant.line)
 
     def offers_of(self, capability: str) -> Iterator[Grant]:
@@ -409,17 +421,17 @@ class Policy:
 
     def parties_of(self, actor: Actor) -> list[Party]:
         """The parties that the actor belongs to, in the order of the file, and everyone last."""
-        names = [("party", actor.party), ("node", actor.node.partition("/")[0])]
-        names += [("role", role) for role in actor.roles] + [("capability", name) for name in actor.capabilities]
-        found = dict(chain(*(self._listing.get(name, ()) for name in names)))
-        return [*(found[at] for at in sorted(found)), self.parties[EVERYONE]]
+        selectors = [("party", actor.party), ("node", actor.node.partition("/")[0])]
+        selectors += [("role", role) for role in actor.roles] + [("capability", name) for name in actor.capabilities]
+        by_position = dict(chain(*(self._listing.get(name, ()) for name in selectors)))
+        return [*(by_position[position] for position in sorted(by_position)), self.parties[EVERYONE]]
 
     def _rights_of(self, actor: Actor, act: Act) -> list[Grants]:
         """Return the grants of ``act`` for each party that the actor belongs to. SUBSCRIBE also grants WATCH."""
         rights = self._rights.get((actor, act))
         if rights is None:
             acts = (act, Act.SUBSCRIBE) if act is Act.WATCH else (act,)
-            keys = ((party.name, each) for party in self.parties_of(actor) for each in acts)
+            keys = ((party.name, granted_act) for party in self.parties_of(actor) for granted_act in acts)
             rights = [self._granted[key] for key in keys if key in self._granted]
             _remember(self._rights, (actor, act), rights)
         return rights

@@ -111,6 +111,7 @@ def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> Po
 @exported_from("zmesh.security")
 def is_named(who: str, policy: Policy) -> bool:
     """Whether the policy has a party with this name, or names this node."""
+    # Every node belongs to the party "everyone", so a node that is named has more than one party.
     return who in policy.parties or ("/" not in who and len(policy.parties_of(Actor(who))) > 1)
 
 
@@ -149,9 +150,11 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     partial_grants = tuple(policy.grants_of(actor, sentence.act, sentence.target))
     # A party that may send to agents can also ask them for any of their capabilities.
     send_grants = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
+    offering_parties: set[Party] = set()
     if send_grants:
         offering_parties = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
-        for grant in send_grants if offering_parties else ():
+    if offering_parties:
+        for grant in send_grants:
             receivers = policy.parties[grant.target]
             # The grant suffices if its receivers include every agent with the capability. If they only overlap with a
             # party that offers the capability, the grant allows a part of the sentence.
@@ -159,21 +162,29 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
                 return PolicyAnswer(True, (grant,))
             if any(map(receivers.meets, offering_parties)):
                 partial_grants += (grant,)
-    # Suggest the actor's first party that can take the line. One that selects by capability cannot get ``NODE_ACTS``.
-    party = next(each for each in policy.parties_of(actor) if sentence.act not in NODE_ACTS or not each.capabilities)
-    missing = f"{line_for(sentence.act, sentence.target)} in [{party.name}]"
+    return PolicyAnswer(False, partial_grants, _suggest_lines(policy, sentence, actor))
+
+
+def _suggest_lines(policy: Policy, sentence: PolicySentence, actor: Actor) -> str:
+    """Describe the lines that would allow a refused sentence, and the section that they belong in."""
+    parties = policy.parties_of(actor)
+    if sentence.act in NODE_ACTS:
+        # A party that selects its members by capability cannot be granted these acts.
+        parties = [party for party in parties if not party.capabilities]
+    missing = f"{line_for(sentence.act, sentence.target)} in [{parties[0].name}]"
     other = other_lines_for(policy, sentence.act, sentence.target)
-    return PolicyAnswer(False, partial_grants, f"{missing}, with {other}" if other else missing)
+    return f"{missing}, with {other}" if other else missing
 
 
 def line_for(act: Act, target: str) -> str:
     """The line of a policy that allows an act. Wildcards stand for the words that a policy cannot spell."""
-    key = next(key for key, each in KEYS.items() if each is act)
+    key = next(key for key, key_act in KEYS.items() if key_act is act)
     if act is Act.ADMINISTER:
         return f"may.{key} = true"
     words = list(words_of(act, target))
     if ANYTHING in words:
         del words[words.index(ANYTHING) + 1 :]
+    # The odd positions hold the separators between the words.
     for at in range(0, len(words), 2):
         word = words[at]
         is_padded = (at == 0 and word != word.lstrip()) or (at == len(words) - 1 and word != word.rstrip())

@@ -7,6 +7,9 @@ Policies are ordered by their numbers. The upper bits of a number are its *term*
 Lamport clock that is at least the signer's time in milliseconds. When the root CA ends a delegation, it begins a new
 term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, on nodes of every
 version, and whatever the clocks say.
+
+In these functions, ``book`` holds the signed decisions (*rulings*) of the CAs, which include the beginning of each
+term. A ``signer`` of None is the root CA.
 """
 
 from __future__ import annotations
@@ -35,12 +38,15 @@ def term_starts(book: RulingBook, delegate: KeyNames | None = None) -> list[int]
 
     With ``delegate``, include only the terms that were begun to end a delegation of that machine.
     """
-    return [
-        signed.ruling.number
-        for signed in book
-        if signed.signer is None and (found := amendment_in(signed.ruling)) and found.kind is AmendmentKind.TERM
-        if delegate is None or found.about.startswith((delegate.holder, delegate.fingerprint))
-    ]
+    starts = []
+    for signed in book:
+        is_by_root = signed.signer is None
+        amendment = amendment_in(signed.ruling) if is_by_root else None
+        if amendment is None or amendment.kind is not AmendmentKind.TERM:
+            continue
+        if delegate is None or amendment.about.startswith((delegate.holder, delegate.fingerprint)):
+            starts.append(signed.ruling.number)
+    return starts
 
 
 def current_term(book: RulingBook) -> int:
@@ -55,7 +61,8 @@ def voided_at(policy: SignedPolicy, book: RulingBook) -> int | None:
     if policy.signer is None:
         return None
     delegation = book.in_force(policy.signer.holder, root_only=True)
-    if delegation is not None and delegation.certificate == policy.certificate and book.is_authority(policy.signer):
+    is_same_delegation = delegation is not None and delegation.certificate == policy.certificate
+    if is_same_delegation and book.is_authority(policy.signer):
         # The policy was signed under a delegation that is still in force, so it counts even if its term is older.
         return None
     return min((start for start in term_starts(book, policy.signer) if start > policy.order.number), default=None)
@@ -88,6 +95,7 @@ def outranks(policy: SignedPolicy, current: SignedPolicy, book: RulingBook) -> b
     # term. Only the signing time shows what replaces such a policy. A dry run or a removal does not, because it would
     # lift restrictions that its signer has never seen.
     ended_ms = book.delegation_ended_ms(current.signer) if current.signer is not None else None
-    if ended_ms is None or policy.order.is_observed or not policy.order.text:
+    enforces_nothing = policy.order.is_observed or not policy.order.text
+    if ended_ms is None or enforces_nothing:
         return False
     return policy.order.at_ms >= ended_ms and voided_at(current, book) is None

@@ -5,8 +5,7 @@ authority signs rulings, and every node stores all of them. ``RulingBook`` decid
 with the same rulings agree, whatever the order of arrival, so nodes only need to exchange their rulings.
 
 A *delegation* lets a machine act as a CA beside the root CA. A ruling's *subject* identifies the keys that it is about,
-either by their hash or by their fingerprint (``KeyNames``). In ``RulingBook``, the parameter ``name`` is such a
-subject, and not a node's name.
+either by their hash or by their fingerprint (``KeyNames``).
 """
 
 from __future__ import annotations
@@ -176,22 +175,22 @@ class RulingBook:
                 return ruling
         return by_holder
 
-    def in_force(self, name: bytes, *, root_only: bool = False) -> Ruling | None:
-        """Return the ruling in force about the subject ``name``. With ``root_only``, ignore delegated CAs."""
-        root_only = root_only or self._has_root_ruling(name, Standing.AUTHORITY)
+    def in_force(self, subject: bytes, *, root_only: bool = False) -> Ruling | None:
+        """Return the ruling in force about a subject. With ``root_only``, ignore delegated CAs."""
+        root_only = root_only or self._has_root_ruling(subject, Standing.AUTHORITY)
         counted = [
             signed.ruling
-            for signed in self._about.get(name, {}).values()
+            for signed in self._about.get(subject, {}).values()
             if signed.signer is None or (not root_only and self.is_authority(signed.signer))
         ]
         return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
 
-    def in_force_for(self, name: bytes, holder: bytes) -> Ruling | None:
-        """Like ``in_force``, for an amendment with the subject ``name`` that affects the keys ``holder``.
+    def in_force_for(self, subject: bytes, holder: bytes) -> Ruling | None:
+        """Like ``in_force``, for an amendment that affects the keys ``holder``.
 
         If those keys belong to a delegated CA, only the root CA's rulings count.
         """
-        return self.in_force(name, root_only=self._has_root_ruling(holder, Standing.AUTHORITY))
+        return self.in_force(subject, root_only=self._has_root_ruling(holder, Standing.AUTHORITY))
 
     def is_authority(self, names: KeyNames) -> bool:
         """Whether a node still holds the authority that its certificate gives it, as far as this node knows."""
@@ -206,13 +205,13 @@ class RulingBook:
             return self._about[names.fingerprint][_ROOT].ruling.at_ms
         return None
 
-    def _has_root_ruling(self, name: bytes, standing: Standing) -> bool:
-        by_root = self._about.get(name, {}).get(_ROOT)
+    def _has_root_ruling(self, subject: bytes, standing: Standing) -> bool:
+        by_root = self._about.get(subject, {}).get(_ROOT)
         return by_root is not None and by_root.ruling.standing is standing
 
-    def next_number(self, name: bytes) -> int:
-        """The number for a new ruling about keys of this name."""
-        return 1 + max((signed.ruling.number for signed in self._about.get(name, {}).values()), default=0)
+    def next_number(self, subject: bytes) -> int:
+        """The number for a new ruling about this subject."""
+        return 1 + max((signed.ruling.number for signed in self._about.get(subject, {}).values()), default=0)
 
     # -- changes -----------------------------------------------------------------------------------------------------
 
@@ -228,7 +227,8 @@ class RulingBook:
         if known is not None:
             self._drop(known)
         self._put(signed)
-        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY and self._delegated_count:
+        may_end_delegation = signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY
+        if may_end_delegation and self._delegated_count:
             self._drop_void()
         return self._make_room(signed)
 
