@@ -29,7 +29,7 @@ class AgentIndex:
 
     The lists are kept sorted, so that all nodes see the candidates in the same order. A node that announces an agent is
     that agent's *home*. If several nodes announce the same id, the earliest registration wins. The index does not know
-    which nodes accept work, so callers pass a function ``idle`` that tells it (see ``capable``).
+    which nodes accept work, so callers pass a function, ``why_idle`` (see ``capable``).
     """
 
     def __init__(self) -> None:
@@ -106,11 +106,11 @@ class AgentIndex:
         entries = self._capable.get(capability, ())
         return list(dict.fromkeys((agent_id, node_id) for agent_id, node_id, _, _ in entries))
 
-    def capable(self, capability: str, idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
-        """The healthy agents with a capability on nodes that take work: (agent id, node id, weight), in order.
+    def capable(self, capability: str, why_idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
+        """Return the healthy agents with a capability on nodes that take work, as sorted (agent id, node id, weight).
 
-        ``idle`` returns why a node takes no work, for example "is in maintenance", or "" for a node that does. Raises
-        ``UnknownAgent`` if there is no such agent.
+        ``why_idle`` returns why a node takes no work, for example "is in maintenance", or "" for a node that does.
+        Raises ``UnknownAgent`` if there is no such agent.
         """
         capable = self._capable.get(capability, ())
         if capability == ECHO:  # The built-in agents yield to a user's service of that name.
@@ -121,13 +121,15 @@ class AgentIndex:
             ]
             capable = of_users or capable
         healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
-        found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not idle(node_id)]
+        found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not why_idle(node_id)]
         if not found:
             found = [
                 (agent_id, node_id, weight) for agent_id, node_id, weight in healthy if node_id == self.last_resort
             ]
         if not found:
-            error = UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")
+            error = UnknownAgent(
+                f"no active agent has the capability {capability!r}{self._why_none(capability, why_idle)}"
+            )
             raise error if capable else error.with_case("unknown_capability")
         return found
 
@@ -147,17 +149,17 @@ class AgentIndex:
         """The members of a queue, including those that take no work."""
         return [agent_id for agent_id, *_ in self._queued.get(queue, ())]
 
-    def members(self, queue: tuple[str, str], idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
+    def members(self, queue: tuple[str, str], why_idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
         """The members of a queue that are healthy and take work. If there are none, all members."""
         members = self._queued.get(queue, ())
         ready = [
             (agent_id, node_id, weight)
             for agent_id, node_id, healthy, weight in members
-            if healthy and not idle(node_id)
+            if healthy and not why_idle(node_id)
         ]
         return ready or [(agent_id, node_id, weight) for agent_id, node_id, _, weight in members]
 
-    def _why_none(self, capability: str, idle: Callable[[str], str]) -> str:
+    def _why_none(self, capability: str, why_idle: Callable[[str], str]) -> str:
         """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
         capable = self._capable.get(capability, ())
         if not capable:
@@ -165,7 +167,7 @@ class AgentIndex:
         idlers = []
         for agent_id, node_id, healthy, _ in capable[:MAX_NAMED_AGENTS]:
             if healthy:
-                idlers.append(f"agent {agent_id} is on node {node_id}, which {idle(node_id)}")
+                idlers.append(f"agent {agent_id} is on node {node_id}, which {why_idle(node_id)}")
             else:
                 idlers.append(f"agent {agent_id} is unhealthy")
         more = f", and {len(capable) - MAX_NAMED_AGENTS} more" if len(capable) > MAX_NAMED_AGENTS else ""

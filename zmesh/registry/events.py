@@ -103,7 +103,10 @@ class RegistryView:
 
     def agents(self) -> list[AgentNode]:
         """Return all agents, sorted by agent id."""
-        return [_with_node_status(self._nodes[key[1]], self._agents[key]) for key in sorted(self._agents)]
+        return [
+            _with_node_status(self._nodes[node_id], self._agents[agent_id, node_id])
+            for agent_id, node_id in sorted(self._agents)
+        ]
 
 
 def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:

@@ -128,7 +128,7 @@ class HealthMonitor:
                 await asyncio.wait((checking,), timeout=health.timeout_s)
                 self._record_result(agent_id, checking, health.timeout_s)
             finally:
-                await _ended(checking)
+                await _cancel_and_wait(checking)
             await asyncio.sleep(health.interval_s)
 
     def _record_result(self, agent_id: int, checking: asyncio.Task[bool], timeout_s: float) -> None:
@@ -156,7 +156,7 @@ async def _call(check: Check) -> bool:
     return result is None or bool(result)
 
 
-async def _ended(checking: asyncio.Task[bool]) -> None:
+async def _cancel_and_wait(checking: asyncio.Task[bool]) -> None:
     """Cancel a check that still runs, and ignore what it raises."""
     checking.cancel()
     await asyncio.wait((checking,))
@@ -172,4 +172,6 @@ def _failure(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None
         return "was cancelled", None
     if (error := checking.exception()) is not None:
         return f"raised {type(error).__name__}", error
-    return (None if checking.result() else "returned False"), None
+    if not checking.result():
+        return "returned False", None
+    return None, None

@@ -64,6 +64,8 @@ class InitialSync:
         self._clock = clock
         self._began_at = clock()
         self._deadline = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
+
+        # These hold the last result of ``count_expected``, and the time at which to call it again.
         self._expected = 0
         self._are_local = False
         self._count_at = 0.0
@@ -90,18 +92,21 @@ class InitialSync:
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
         now = self._clock()
-        if not self._are_met and now >= self._deadline:
+        if self._are_met or now >= self._deadline:
             self._are_met = True
-        elif not self._are_met:
-            # Count repeatedly, because some of the expected nodes may be about to leave.
-            if now >= self._count_at:
-                self._expected, self._are_local = self._count_expected()
-                # Counting reads files. A node that waits for a slow remote one must not add to the load.
-                self._count_at = now + (RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at))
-            # The records include this node's own.
-            has_met = len(self._registry.records_up()) > self._expected
-            self._are_met = has_met or not self._may_come(now)
-            self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0
+            return True
+
+        # Count repeatedly, because some of the expected nodes may be about to leave.
+        if now >= self._count_at:
+            self._expected, self._are_local = self._count_expected()
+            # Counting reads files. A node that waits for a slow remote one must not add to the load.
+            recount_s = RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at)
+            self._count_at = now + recount_s
+
+        # The records include this node's own.
+        has_met = len(self._registry.records_up()) > self._expected
+        self._are_met = has_met or not self._may_come(now)
+        self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0
         return self._are_met
 
     def _may_come(self, now: float) -> bool:
@@ -113,6 +118,7 @@ class InitialSync:
         now = self._clock()
         if not self.are_met() or now < self._gossiped_at:
             return False
+        # If the first stage has ended without a meeting, there is no gossip to wait for.
         if not self._gossiped_at or now >= self._deadline:
             return True
         # Wait only for the nodes that were awaited at the first check, and not for those that are found later.
@@ -143,6 +149,7 @@ class InitialSync:
             return 0.0
         own = self._registry.table.own
         for record in self._registry.records_up():
+            # If a node of this machine uses relays, this node needs them too.
             if record.via and own and record.machine == own.record.machine:
                 return left_s
         return 0.0

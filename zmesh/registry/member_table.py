@@ -94,6 +94,16 @@ class ListedNode:
         in_maintenance = self.record.maintenance and self.liveness is NodeStatus.ACTIVE
         return NodeStatus.MAINTENANCE if in_maintenance else self.liveness
 
+    def update_liveness(self, kind: MemberEventKind) -> None:
+        """Apply an event to ``liveness``. A node that is back no longer counts as having left or being expelled."""
+        self.liveness = LIVENESS_AFTER.get(kind, self.liveness)
+        if kind is MemberEventKind.LEFT:
+            self.has_left = True
+        elif self.liveness is not NodeStatus.DISCONNECTED:
+            self.has_left = False
+        if LIVENESS_AFTER.get(kind) is NodeStatus.ACTIVE:
+            self.is_expelled = False
+
     def info(self, heard_ms: int, connection: str = "") -> NodeInfo:
         """The node as users see it."""
         record = self.record
@@ -309,20 +319,15 @@ class MeshMemberTable:
         record = event.record
         node = self.nodes.get(record.node_id)
         is_watched = self._events.is_watched
-        before = node.info(0) if node is not None and is_watched else None
+        # The node is compared before and after the change, without the time of its last heartbeat.
+        before = node.info(heard_ms=0) if node is not None and is_watched else None
         if node is None:
             node = self.nodes[record.node_id] = ListedNode(record, host, fingerprint)
         node.host = host or node.host
         node.fingerprint = fingerprint or node.fingerprint
         node.shift = shift
         node.relay = relay
-        node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
-        if event.kind is MemberEventKind.LEFT:
-            node.has_left = True
-        elif node.liveness is not NodeStatus.DISCONNECTED:
-            node.has_left = False
-        if LIVENESS_AFTER.get(event.kind) is NodeStatus.ACTIVE:
-            node.is_expelled = False
+        node.update_liveness(event.kind)
         # Copy the time, because the control plane may forget the node before this table does.
         node.heard_ms = self.last_heard_ms(node)
         has_moved = node.record.introduction_port != record.introduction_port
@@ -333,9 +338,10 @@ class MeshMemberTable:
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
+
         if not is_watched:
-            self._emit()
-        elif event.kind is not MemberEventKind.CHANGED or node.info(0) != before:
+            self._emit()  # This only wakes the calls that wait.
+        elif event.kind is not MemberEventKind.CHANGED or node.info(heard_ms=0) != before:
             # The node gets no event if only its agents have changed.
             self._emit(self._event(node, KIND_OF[event.kind], event.reason))
         if event.kind is not MemberEventKind.LEFT:
@@ -408,10 +414,13 @@ class MeshMemberTable:
         remaining = [agent for agent_id, agent in after.items() if agent_id in before]
         changed = [agent for agent in remaining if has_moved or before[agent.agent_id] != agent]
         node_id = node.record.node_id
+
+        # Remember what the node had, for ``former_queues`` and ``last_home_of``.
         if not node.record.is_revision_8 and len(node.former_queues) < MAX_FORMER_QUEUES:
             node.former_queues.update(queue for agent in (*added, *changed) for queue in agent.queues)
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)
+
         # A restarted node claims its agent ids again, because other nodes may have taken them over.
         if has_restarted:
             node.seen_ms = 0
@@ -425,6 +434,7 @@ class MeshMemberTable:
             self._add_agent(node_id, agent)
         node.seen_ms = self._wall_ms()
         node.agents = after
+
         self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, gone)
         self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, changed)
         self._emit_agents(node, RegistryEventKind.AGENT_ADDED, added)

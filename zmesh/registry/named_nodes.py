@@ -33,7 +33,8 @@ def offering(registry: Registry, capability: str, name: str | None) -> list[tupl
         if capability in agent.capabilities
     )
     if capability == ECHO:  # The built-in agents yield to a user's service of that name.
-        found = [each for each in found if not is_builtin_echo(*each)] or found
+        of_users = [(agent_id, node_id) for agent_id, node_id in found if not is_builtin_echo(agent_id, node_id)]
+        found = of_users or found
     exact = [(agent_id, node_id) for agent_id, node_id in found if node_id == name and table.is_present(name)]
     return exact or found
 

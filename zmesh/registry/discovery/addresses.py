@@ -3,6 +3,9 @@
 A machine's addresses have an order, in which users see them and peers try them: routable IPv4, routable IPv6 (global or
 unique local), self-assigned IPv4, link-local IPv6, loopback. A link-local IPv6 address is only used if there is nothing
 better, because the peer must know on which of its own interfaces to use it.
+
+The module also has the types that the discovery methods share. A node publishes an ``Announcement``, and an
+``AnnouncementTracker`` turns those of other nodes into ``DiscoveredNode`` objects to dial.
 """
 
 from __future__ import annotations
@@ -166,7 +169,7 @@ class OwnAddresses(Struct, frozen=True):
         inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
         first = {(host, self.port) for host in self.hosts()}
         unique = dict.fromkeys((self.local_address, *given, *inside))
-        return tuple(each for each in unique if each not in first)[:MAX_HOSTS]
+        return tuple(address for address in unique if address not in first)[:MAX_HOSTS]
 
     def on_link(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
@@ -330,7 +333,8 @@ class Announcement(Struct, frozen=True, kw_only=True):
     machine: str = ""
     # A node is alone if no other machine has joined its mesh.
     is_alone: bool = False
-    # The node accepts requests to join on this port. It is 0 while pairing is closed.
+    # The node accepts requests to join on this port. It is 0 while pairing is closed. Its name on the wire
+    # is "door".
     pairing_port: Port = field(default=0, name="door")
 
 
@@ -379,12 +383,14 @@ class AnnouncementTracker:
     def consider(self, name: str, seen: Announcement, *, is_client: bool = False) -> None:
         """Handle a current announcement. Only mDNS announces clients."""
         hosts = reachable_hosts(seen.hosts, seen.machine)
-        if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
+        is_self = (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id)
+        if is_self or not hosts or not seen.port:
             return
         if seen.mesh_id != self._mesh_id:
             # Users are shown the first address, so sort last any that this machine has too. For example, every Docker
             # host has 172.17.0.1, which identifies no machine.
-            stranger = replace(seen, hosts=tuple(sorted(hosts, key=_interface_addresses().__contains__)))
+            own_addresses = _interface_addresses()
+            stranger = replace(seen, hosts=tuple(sorted(hosts, key=lambda host: host in own_addresses)))
             if _store_if_new(self._strangers, name, stranger):
                 self._nearby(stranger)
             return
@@ -419,7 +425,8 @@ def _store_if_new(known: dict[str, T], name: str, report: T) -> bool:
 def instance_label(mesh_id: str, node_id: str) -> str:
     """A unique DNS label for a node, which begins with its name."""
     unique = hashlib.blake2b(f"{mesh_id}/{node_id}".encode(), digest_size=6).hexdigest()
-    return f"{_NOT_IN_LABEL.sub('-', node_id)[: _LABEL_BYTES - len(unique) - 1]}-{unique}"
+    name = _NOT_IN_LABEL.sub("-", node_id)[: _LABEL_BYTES - len(unique) - 1]
+    return f"{name}-{unique}"
 
 
 # -- bootstrap addresses -----------------------------------------------------------------------------------------------
@@ -505,7 +512,7 @@ class BootstrapDiscovery:
             self._report(address, f"cannot resolve {host!r}: {reason}")
         else:
             self._unresolved.discard(address)
-            return tuple(dict.fromkeys(str(answer[4][0]) for answer in answers))
+            return tuple(dict.fromkeys(str(socket_address[0]) for *_, socket_address in answers))
         return ()
 
     def _report(self, address: str, reason: str) -> None:

@@ -109,7 +109,7 @@ class CatalogDiscovery:
         # This node counts as listed if the latest listing contains it.
         self._is_listed = False
         self._writing = asyncio.Lock()
-        self._listed: frozenset[str] = frozenset()
+        self._listed_names: frozenset[str] = frozenset()
         self._has_answered = asyncio.Event()
         # The entry becomes stale when this node's announcement changes.
         self._is_stale = asyncio.Event()
@@ -120,7 +120,7 @@ class CatalogDiscovery:
         # A failure is reported only once, until all operations work again.
         self._is_reported = False
         # This counts the registrations in a row that no listing has shown.
-        self._unlisted = 0
+        self._unlisted_registrations = 0
         self._tasks = tasks
         self._listings_task: asyncio.Task[None] | None = None
         self._entry_task: asyncio.Task[None] | None = None
@@ -196,15 +196,18 @@ class CatalogDiscovery:
         async with self._writing:
             # An entry that is not listed may have been deleted, so renewing it would not be enough.
             if own == self._registered and self._is_listed:
-                if await self._catalog.renew():
+                is_renewed = await self._catalog.renew()
+                if is_renewed:
                     return
                 # The server has lost the entry, and may have lost this node's watch too.
                 self._restart_listings()
             await self._catalog.register(own)
             self._registered = own
             # Count the registrations that have had no visible effect. A failing listing proves nothing about that.
-            self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
-            if self._unlisted >= MAX_UNLISTED:
+            self._unlisted_registrations = (
+                0 if self._is_listed or "listing" in self._errors else self._unlisted_registrations + 1
+            )
+            if self._unlisted_registrations >= MAX_UNLISTED:
                 raise Refused(
                     "the discovery service accepts this node's registration, but does not list it: "
                     f"{self._catalog.advice_if_hidden}"
@@ -234,9 +237,9 @@ class CatalogDiscovery:
             await asyncio.sleep(RETRY.pause_s(failures))
 
     def _apply_listing(self, listing: Listing) -> None:
-        for name in self._listed - listing.keys():
+        for name in self._listed_names - listing.keys():
             self._announcements.forget(name)
-        self._listed = frozenset(listing)
+        self._listed_names = frozenset(listing)
         for name, seen in listing.items():
             self._announcements.consider(name, seen)
         self._is_listed = self._own in {(seen.mesh_id, seen.node_id) for seen in listing.values()}
@@ -301,7 +304,7 @@ class EtcdCatalog:
             found = await self._client.ask("/v3/kv/range", request, RangeResponse, self._answer_s)
             listing = {}
             for item in found.kvs:
-                if seen := _announced(item):
+                if seen := _decode_announcement(item):
                     listing[item.key.decode(errors="replace")] = seen
             yield listing
             endpoint = self._client.endpoint
@@ -326,7 +329,7 @@ class EtcdCatalog:
             async for response in changes:
                 for event in response.events:
                     name = event.kv.key.decode(errors="replace")
-                    seen = _announced(event.kv) if event.type != DELETED else None
+                    seen = _decode_announcement(event.kv) if event.type != DELETED else None
                     if seen is None:
                         listing.pop(name, None)
                     else:
@@ -338,7 +341,7 @@ class EtcdCatalog:
         await self._client.close(PeerLost("this node has left the mesh"))
 
 
-def _announced(item: EtcdKeyValue) -> Announcement | None:
+def _decode_announcement(item: EtcdKeyValue) -> Announcement | None:
     try:
         return msgspec.json.decode(item.value, type=Announcement)
     except (msgspec.DecodeError, RecursionError) as error:

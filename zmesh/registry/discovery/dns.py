@@ -138,6 +138,7 @@ class DnsDiscovery:
         """Look the name up. Raises ``PeerError`` if there are no records, or no answer."""
         resolver = await self._resolver()
         name = self._address.name
+        # A name such as "_service._tcp.example.com" is already that of an SRV record.
         if name.startswith("_"):
             return await self._services(resolver, name, ANSWER_S)
         services, addresses = await asyncio.gather(
@@ -186,18 +187,18 @@ class DnsDiscovery:
         """The address of the node in an SRV record. Most servers include it in their answer."""
         hosts = [str(record) for added in answer.response.additional if str(added.name) == target for record in added]
         if not hosts:
-            hosts = [str(record) for records in await _addresses(resolver, target) for record in records]
+            hosts = [str(record) for records in await _ask_for_addresses(resolver, target) for record in records]
         return DiscoveredNode(tuple(sorted(hosts)), port or self._address.port, self._name)
 
     async def _addresses(self, resolver: dns.asyncresolver.Resolver, name: str) -> Records:
-        answers = await _addresses(resolver, name)
+        answers = await _ask_for_addresses(resolver, name)
         nodes = {
             DiscoveredNode((str(record),), self._address.port, self._name) for answer in answers for record in answer
         }
         return frozenset(nodes), min(map(_lifetime_s, answers))
 
 
-async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
+async def _ask_for_addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
     """The answers with IPv4 and IPv6 addresses, or with one of them. Raises ``PeerError`` if there is none."""
     kinds = (dns.rdatatype.A, dns.rdatatype.AAAA)
     results = await asyncio.gather(

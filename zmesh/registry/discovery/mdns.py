@@ -16,7 +16,7 @@ Three more keys are meant for nodes of other meshes:
 
 - ``name``: the mesh's name.
 - ``alone``: 1 if no other machine has joined the mesh.
-- ``door``: the port at which a machine can ask to join, or 0.
+- ``door``: the pairing port, at which a machine can ask to join. It is 0 while pairing is closed.
 
 A node announces itself when it starts and when its announcement or a network link has changed, but never without a
 reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
@@ -257,6 +257,7 @@ class MdnsDiscovery:
         while self._info is None or self._info.properties[b"alone"] == b"1":
             await asyncio.sleep(ALONE_CHECK_S)
             if not self._is_alone():
+                # The port stays the same, but this rebuilds and sends the whole announcement.
                 await self.update_pairing_port(self._pairing_port)
 
     def _announce(self, repetitions: Awaitable[Any]) -> None:

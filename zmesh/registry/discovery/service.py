@@ -81,7 +81,11 @@ class Candidates:
         forget: Callable[[Addresses], None],
         members: Callable[[], set[tuple[str, int]]],
     ) -> None:
-        """``members`` returns the addresses of the other members."""
+        """Create an empty list of candidates.
+
+        ``dial(addresses, persistent)`` starts to dial a node, and ``forget(addresses)`` stops that. ``members()``
+        returns the addresses of the other members.
+        """
         self._dial = dial
         self._forget = forget
         self._members = members
@@ -109,21 +113,25 @@ class Candidates:
     async def dial_strangers(self) -> None:
         """Dial nodes that are not members, until this is cancelled."""
         clock = asyncio.get_running_loop().time
+        # A node that has just started dials its first few strangers without delay.
         is_new_until = clock() + SETTLE_S
         while True:
             if self._members() and (clock() > is_new_until or len(self._dialled) >= AT_ONCE):
                 # A node that has just been announced dials the present members by itself, so give it time.
                 await asyncio.sleep(SETTLE_S)
             self._changed.clear()
+
             members = self._members()
             strangers = [
                 node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
             ]
             # Clients are dialled only as a last resort, because they find the same nodes as this one.
-            if members or not all(node.is_client for node in self._listed):
+            knows_only_clients = not members and all(node.is_client for node in self._listed)
+            if not knows_only_clients:
                 strangers = [node for node in strangers if not node.is_client]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
+
             # Continue soon if strangers are left over. If every listed node has been dialled, wait only for a change.
             wait_s = SETTLE_S if len(strangers) > AT_ONCE else RESCAN_S
             with suppress(TimeoutError):

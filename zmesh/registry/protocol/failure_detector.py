@@ -1,16 +1,20 @@
-"""Detects neighbours that are silent or lose heartbeats, and decides when to accuse them.
+"""Detects neighbours that are silent or lose heartbeats, and decides when to propose their removal from the mesh.
 
-To *accuse* a neighbour is to propose its removal from the mesh. The timeouts are in ``zmesh/base/config/timings.py``.
+A *neighbour* is a member whose health this node observes (see ``view.py``). A failing neighbour passes three stages:
 
-The accusing node may itself be faulty. So, as in HashiCorp's Lifeguard, a node waits longer if its recent accusations
-were wrong, or if most neighbours fall silent at once.
+1. Its heartbeat is late, so this node *polls* it: it sends a heartbeat that asks for an answer.
+2. It stays silent, and becomes a *suspect*. This node *probes* it by opening a TCP connection to its port. If the
+   process is suspended, the connection is accepted. If the process has exited, the connection is refused. If the
+   machine is down, nothing answers.
+3. This node *accuses* it, which means that it proposes its removal. The view leaders decide (``view_change.py``).
 
-A node also *probes* a silent neighbour by opening a TCP connection to its port. If the process is suspended, the
-connection is accepted. If the process has exited, the connection is refused. If the machine is down, nothing answers.
+A message from the neighbour ends this at any stage. The timeouts are in ``zmesh/base/config/timings.py``. The accusing
+node may itself be faulty. So, as in HashiCorp's Lifeguard, a node waits longer if its recent accusations were wrong, or
+if most neighbours fall silent at once.
 
-A *neighbour* is a member whose health this node observes (see ``view.py``). In a small mesh, every member is a
-neighbour, but most of them send this node no regular heartbeats (see ``monitoring.py``). To check such a neighbour,
-this node sends a *poll*: a heartbeat that asks for an answer.
+Silence counts only while a neighbour is *monitored*. In a small mesh, every member is a neighbour, but most of them
+send this node no regular heartbeats (see ``monitoring.py``). Those are monitored only when there is a reason, such as a
+closed connection.
 
 In a *wide* (large) mesh, a node has about eight neighbours, which take turns at receiving its heartbeats. Each
 heartbeat announces a *pause*, the number of heartbeats that will skip its receiver. Silence counts only from the end of
@@ -63,14 +67,17 @@ HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
 
 class Neighbour:
-    """What this node knows about the health of one neighbour."""
+    """What this node knows about the health of one neighbour.
+
+    ``FailureDetector`` updates the fields. Times are in seconds on the monotonic clock. A deadline of ``FOREVER`` never
+    comes, and an event at ``-FOREVER`` has never happened.
+    """
 
     __slots__ = (
         "accepts_pauses",
         "alerted_at",
         "alive",
         "answer_by",
-        "ask_at",
         "asked_by",
         "counts_losses",
         "first",
@@ -91,6 +98,7 @@ class Neighbour:
         "paused_until",
         "poll_at",
         "probe",
+        "probe_at",
         "rulings",
         "skips",
         "timings",
@@ -100,51 +108,58 @@ class Neighbour:
     )
 
     def __init__(self, alive: Alive, now: float, timings: HeartbeatTimings = DEFAULT_TIMINGS) -> None:
+        # -- who the neighbour is, and how it is observed
         self.alive = alive
-        self.kind: NodeKind | None = None
+        self.kind: NodeKind | None = None  # This is None until the neighbour's record has arrived.
         self.watch = Watch.UNDECIDED
         self.timings = timings
-        # If true, this node should get every heartbeat of the neighbour, so a gap in the sequence numbers is a loss.
-        self.counts_losses = True
         # The neighbour is monitored as long as ``heard_at`` is earlier than this time, so only a message can end the
         # monitoring. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
         self.monitored_until = FOREVER
-        # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
-        self.poll_at = now
-        # The link counts as recently used until this time. More data on a recently used link makes this node start
-        # monitoring the neighbour.
+        # The link counts as recently used until this time. More data on a recently used link starts the monitoring.
         self.used_until = -FOREVER
-        self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
-        # These membership leaders have asked whether the neighbour is alive, and are told when the neighbour responds.
-        self.asked_by: tuple[str, ...] = ()
-        # This is when another node last reported the neighbour as silent.
-        self.alerted_at = -FOREVER
+
+        # -- signs of life
         self.heard_at = now
+        self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
         # The neighbour's last heartbeat has announced a pause until this time. The next one is due an interval later.
         self.paused_until = -FOREVER
-        # A leader's query has ended the pause, so the neighbour is not accused before it could answer by this time.
-        self.answer_by = -FOREVER
-        # These three fields are about the heartbeats that this node sends: whether they may pause, how many of them
-        # still skip the neighbour, and how many it gets before the next pause.
-        self.accepts_pauses = False
-        self.skips = 0
-        self.unpaused_beats = FIRST_BEATS
-        # This is when the neighbour last sent a message with a lower incarnation number than expected.
+        # When the neighbour last sent a message with a lower incarnation number than expected.
         self.older_heard_at = -FOREVER
-        self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
-        self.is_reported = False  # A SUSPECTED event has been emitted.
-        self.is_accused = False
-        self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
-        self.is_disconnected = False  # A connection has closed, and no message has arrived since.
-        # True if an incoming connection from the neighbour has closed. Valid only while ``is_disconnected`` is true.
-        self.has_hung_up = False
-        # This is when to probe the neighbour's port again.
-        self.ask_at = FOREVER
-        self.is_lossy = False
         # Each heartbeat carries a digest of its sender's rulings. This caches the neighbour's last digest if no rulings
         # had to be exchanged, and is -1 otherwise.
         self.rulings = -1
-        self.probe: ProbeOutcome | None = None
+
+        # -- signs of failure
+        self.is_disconnected = False  # A connection has closed, and no message has arrived since.
+        # True if an incoming connection from the neighbour has closed. Valid only while ``is_disconnected`` is true.
+        self.has_hung_up = False
+        self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
+        self.alerted_at = -FOREVER  # Another node last reported the neighbour as silent at this time.
+        self.probe: ProbeOutcome | None = None  # This holds the last probe's outcome, until the neighbour is heard.
+
+        # -- this node's reaction, from the first stage to the last
+        self.poll_at = now  # No poll is due before this time. ``FOREVER`` disables regular polls.
+        self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
+        self.probe_at = FOREVER  # The probe is repeated at this time.
+        self.is_reported = False  # A SUSPECTED event has been emitted.
+        self.is_accused = False
+
+        # -- queries of the view leaders
+        # These leaders have asked whether the neighbour is alive, and are told when the neighbour responds.
+        self.asked_by: tuple[str, ...] = ()
+        # A leader's query has ended the pause, so the neighbour is not accused before it could answer by this time.
+        self.answer_by = -FOREVER
+
+        # -- the heartbeats that this node sends to the neighbour
+        self.accepts_pauses = False
+        self.skips = 0  # This many of the next heartbeats skip the neighbour.
+        self.unpaused_beats = FIRST_BEATS  # The neighbour gets this many heartbeats before the next pause.
+
+        # -- lost heartbeats
+        # If true, this node should get every heartbeat of the neighbour, so a gap in the sequence numbers is a loss.
+        self.counts_losses = True
+        self.is_lossy = False  # The neighbour is accused of losing heartbeats.
         self.reset_loss_count()
 
     @property
@@ -199,7 +214,8 @@ class Neighbour:
     @property
     def next_poll_at(self) -> float:
         """The time of the next poll, if the neighbour is monitored. The first poll waits only for a pause."""
-        if self.watch is not Watch.UNDECIDED and not self.has_answered and self.paused_until < self.heard_at:
+        awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
+        if awaits_first_answer and self.paused_until < self.heard_at:
             return self.poll_at
         return max(self.poll_at, self.silent_since + self.poll_after_s)
 
@@ -254,6 +270,10 @@ class Neighbour:
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
 SOUND_SHARE: Final = 0.25
 MAX_LOCAL_HEALTH: Final = 4
+# Each point of ``local_health`` lengthens the timeouts by this fraction.
+TIMEOUT_SHARE_PER_POINT: Final = 0.25
+# This node vouches for a neighbour whose last heartbeat is at most this many intervals old.
+RECENTLY_HEARD_INTERVALS: Final = 1.3
 # A node suspects its own network when most of its neighbours are silent. That rule needs at least this many neighbours.
 MIN_FOR_MAJORITY: Final = 4
 
@@ -328,14 +348,15 @@ class FailureDetector:
                 if not state.view.is_small_mesh:
                     neighbour.paused_until = state.now + min(GRACE_PER_JOIN_S * state.recent_growth(), NEWCOMER_S)
             elif neighbour.alive.life != alive.life:
-                self._refuted(neighbour)
+                self._drop_suspicion(neighbour)
             neighbour.alive = alive
             neighbours[node_id] = neighbour
         self._neighbours = neighbours
         for node_id, neighbour in before.items():
             member = state.view.members.get(node_id)
+            # A member that is no longer a neighbour must not stay listed as suspected.
             if node_id not in self._neighbours and member is not None:
-                self._clear(neighbour, member, "other nodes have taken over monitoring its heartbeats")
+                self._report_recovered(neighbour, member, "other nodes have taken over monitoring its heartbeats")
         self.plan()
 
     def plan(self) -> None:
@@ -352,28 +373,45 @@ class FailureDetector:
                 neighbour.kind = state.kind_of(neighbour.alive) if is_sparse else NodeKind.EARLIER
             is_sparse_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
             neighbour.accepts_pauses = may_pause and is_sparse_too and state.accepts_pauses(neighbour.alive.node_id)
-        kinds = {node_id: each.kind for node_id, each in self._neighbours.items()}
+
+        kinds = {node_id: neighbour.kind for node_id, neighbour in self._neighbours.items()}
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
             neighbour = self._neighbours[node_id]
             self._set_watch(neighbour, watch)
             is_polled = is_sparse and (is_small or watch is Watch.SLOW or neighbour.accepts_pauses)
             neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s) if is_polled else FOREVER
         self.lacks_records = None in kinds.values()
-        # Derive the lists that ``HeartbeatSender`` and the other parts use to decide whom to send to.
-        regular = [each for each in self if not each.accepts_pauses]
-        self.contacts = tuple(each.alive.contact for each in regular if each.watch is Watch.FAST)
-        self.all_contacts = tuple(each.alive.contact for each in regular if each.watch in HEARTBEATS)
-        self.fast_rotation = [each for each in self if each.accepts_pauses and each.watch is Watch.FAST]
-        self.slow_rotation = [each for each in self if each.accepts_pauses and each.watch is Watch.SLOW]
+        self._group_heartbeat_receivers()
+        self._share_neighbour_sets(kinds)
+        self.due = min(self.due, self._next_due(self._count_silent()))
+
+    def _group_heartbeat_receivers(self) -> None:
+        """Update the lists from which ``HeartbeatSender`` takes the receivers of each heartbeat."""
+        regular = [neighbour for neighbour in self if not neighbour.accepts_pauses]
+        self.contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch is Watch.FAST)
+        self.all_contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch in HEARTBEATS)
+        self.fast_rotation = [
+            neighbour for neighbour in self if neighbour.accepts_pauses and neighbour.watch is Watch.FAST
+        ]
+        self.slow_rotation = [
+            neighbour for neighbour in self if neighbour.accepts_pauses and neighbour.watch is Watch.SLOW
+        ]
+
+    def _share_neighbour_sets(self, kinds: dict[str, NodeKind | None]) -> None:
+        """Update the sets in ``MembershipState`` by which the other parts of the protocol decide whom to send to."""
+        state = self.state
         state.beside = tuple(
-            each.alive.node_id for each in self if each.watch in HEARTBEATS and each.kind is not NodeKind.EARLIER
+            neighbour.alive.node_id
+            for neighbour in self
+            if neighbour.watch in HEARTBEATS and neighbour.kind is not NodeKind.EARLIER
         )
         skipped = (Watch.NONE, Watch.UNDECIDED) if state.own_kind is NodeKind.CLIENT else (Watch.NONE,)
-        state.unconnected = frozenset(each.alive.node_id for each in self if each.watch in skipped)
-        has_servers = state.own_kind is NodeKind.SERVER or not {NodeKind.CLIENT, None}.issuperset(kinds.values())
-        clients = (name for name, kind in kinds.items() if kind in (NodeKind.CLIENT, None))
-        state.clients = frozenset(clients if is_small and has_servers else ())
-        self.due = min(self.due, self._next_due(self._count_silent()))
+        state.unconnected = frozenset(neighbour.alive.node_id for neighbour in self if neighbour.watch in skipped)
+
+        # A neighbour of unknown kind may be a client. Clients are left out of decisions only if a server can make them.
+        clients = [name for name, kind in kinds.items() if kind in (NodeKind.CLIENT, None)]
+        has_servers = state.own_kind is NodeKind.SERVER or len(clients) < len(kinds)
+        state.clients = frozenset(clients if state.view.is_small_mesh and has_servers else ())
 
     def _set_watch(self, neighbour: Neighbour, watch: Watch) -> None:
         """Switch a neighbour to another ``Watch``, and adjust its timeouts to match."""
@@ -419,10 +457,10 @@ class FailureDetector:
             return
         neighbour.heard_at = self.state.now
         neighbour.is_disconnected = False
-        neighbour.ask_at = FOREVER
+        neighbour.probe_at = FOREVER
         neighbour.probe = None
         neighbour.is_suspect = False
-        self._clear(neighbour, neighbour.alive, "it is responding again")
+        self._report_recovered(neighbour, neighbour.alive, "it is responding again")
         self._vouch_for(neighbour)
 
     def _vouch_for(self, neighbour: Neighbour) -> None:
@@ -449,16 +487,17 @@ class FailureDetector:
         Otherwise, traffic counts again, but this node keeps polling the neighbour.
         """
         neighbour = self._neighbours.get(node_id)
-        if (
-            neighbour is None
-            or neighbour.may_be_replaced
-            or neighbour.probe is ProbeOutcome.REFUSED
-            or (neighbour.is_disconnected and neighbour.probe is None)
-        ):
+        if neighbour is None or neighbour.may_be_replaced:
             return
-        closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
+        is_probing = neighbour.is_disconnected and neighbour.probe is None
+        if is_probing or neighbour.probe is ProbeOutcome.REFUSED:
+            return
+
+        # Data says nothing about a closed control connection, so keep the fields that track it.
+        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe
         self.heard(neighbour)
-        neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
+        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe = connection_state
+
         # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
         # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
         was_used = neighbour.used_until > self.state.now
@@ -467,7 +506,7 @@ class FailureDetector:
             neighbour.monitored_until = max(neighbour.monitored_until, neighbour.used_until)
             self.due = min(self.due, neighbour.next_poll_at)
 
-    def _clear(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
+    def _report_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
         """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
         if neighbour.is_reported:
             neighbour.is_reported = False
@@ -479,10 +518,11 @@ class FailureDetector:
         # Idle connections close routinely. So react only if this connection was meant to stay open, or if the neighbour
         # is being monitored.
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
-            self._ask_until_heard(neighbour)
+            self._probe_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
 
-    def _ask_until_heard(self, neighbour: Neighbour) -> None:
+    def _probe_until_heard(self, neighbour: Neighbour) -> None:
+        """Mark a neighbour as disconnected, so that it is polled and probed repeatedly until it responds."""
         if not neighbour.is_disconnected:
             neighbour.has_hung_up = False
         if self._is_busy(neighbour):
@@ -500,6 +540,7 @@ class FailureDetector:
         """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
         if not neighbour.is_monitored:
             now = self.state.now
+            # Count only enough of the past silence to make a poll due. ``nextafter`` is the instant after ``now``.
             neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
             neighbour.monitored_until = nextafter(now, FOREVER)
             self.due = min(self.due, max(now, neighbour.next_poll_at))
@@ -525,9 +566,11 @@ class FailureDetector:
             self.shorten_timeout(neighbour.alive.node_id)
         else:
             # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
-            self._ask_until_heard(neighbour)
-        is_missed = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
-        if (may_be_busy or not is_missed) and leader not in neighbour.asked_by:
+            self._probe_until_heard(neighbour)
+
+        # Remember to tell the leader when the neighbour responds, unless its silence so far is evidence enough.
+        sends_every_beat = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
+        if (may_be_busy or not sends_every_beat) and leader not in neighbour.asked_by:
             neighbour.asked_by += (leader,)
 
     def record_leave(self, left: Left) -> None:
@@ -540,6 +583,7 @@ class FailureDetector:
             neighbour.is_accused = neighbour.has_left = True
 
     def port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
+        """Record a probe's outcome, unless the neighbour has responded in the meantime."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
             neighbour.probe = outcome
@@ -549,7 +593,7 @@ class FailureDetector:
                 # Probe again only if this node expects frequent heartbeats or has lost a connection. A frozen process
                 # never calls ``accept``, so repeated probes from every node would fill its listen backlog.
                 if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
-                    neighbour.ask_at = self.state.now + self.timings.suspect_after_s
+                    neighbour.probe_at = self.state.now + self.timings.suspect_after_s
 
     def _busy_until(self, neighbour: Neighbour) -> float:
         """Return the time until which a silent neighbour with an open port counts as busy, instead of failed."""
@@ -567,7 +611,7 @@ class FailureDetector:
             return False
         if neighbour.watch is not Watch.FAST:
             return self.state.now - neighbour.heard_at < neighbour.poll_after_s
-        return self.state.now - neighbour.heard_at <= 1.3 * self.timings.interval_s
+        return self.state.now - neighbour.heard_at <= RECENTLY_HEARD_INTERVALS * self.timings.interval_s
 
     def ask(self, neighbour: Neighbour) -> None:
         """Poll the neighbour, and probe its port.
@@ -576,7 +620,7 @@ class FailureDetector:
         kernel closes a dead process's sockets one by one, so the first probe may still find the port open.
         """
         state = self.state
-        neighbour.ask_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
+        neighbour.probe_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
         self._poll(neighbour)
         state.effects.append(ProbePort(neighbour.alive.contact))
 
@@ -586,7 +630,8 @@ class FailureDetector:
         neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
         if neighbour.poll_at < FOREVER:
             neighbour.poll_at = state.now + neighbour.timings.interval_s
-        state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
+        poll = Heartbeat(state.own.incarnation, number=-1, digest=state.view.digest, wants_answer=True)
+        state.send_to(neighbour.alive.contact, poll)
 
     def _check_others(self, overdue: Neighbour) -> None:
         """Check whether other neighbours have failed at the same time as the silent neighbour ``overdue``.
@@ -599,15 +644,15 @@ class FailureDetector:
             is_lost_too = is_remote and machine_key(neighbour.alive) == machine
             if neighbour.kind is not NodeKind.CLIENT or (is_lost_too and self.state.own_kind is NodeKind.SERVER):
                 self.check(neighbour)
-            if is_lost_too and neighbour.ask_at == FOREVER and self._is_busy(neighbour):
-                neighbour.ask_at = self.state.now + neighbour.poll_after_s
+            if is_lost_too and neighbour.probe_at == FOREVER and self._is_busy(neighbour):
+                neighbour.probe_at = self.state.now + neighbour.poll_after_s
 
     def _end_pauses(self) -> None:
         """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
-        for each in self:
-            is_pausing = each.has_answered and each.heard_at < each.paused_until
-            if is_pausing and self.state.now < each.paused_until + each.poll_after_s:
-                self._poll(each)
+        for neighbour in self:
+            is_pausing = neighbour.has_answered and neighbour.heard_at < neighbour.paused_until
+            if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
+                self._poll(neighbour)
 
     def shorten_timeout(self, node_id: str) -> None:
         """Shorten the timeout of a silent neighbour, because other nodes also suspect that it has failed."""
@@ -631,7 +676,7 @@ class FailureDetector:
         silent = self._count_silent()
         factor = self._timeout_factor(silent)
         for neighbour in self._monitored():
-            self._check(neighbour, factor)
+            self._escalate(neighbour, factor)
         self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
@@ -639,7 +684,7 @@ class FailureDetector:
 
         Call this after each heartbeat that this node sends.
         """
-        quiet_due = self._quiet_due()
+        quiet_due = self._next_due_if_healthy()
         silent = self._count_silent() if quiet_due is None else 0
         if silent == 0 and self.local_health:
             self.local_health -= 1
@@ -655,20 +700,23 @@ class FailureDetector:
 
     def postpone(self) -> None:
         """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
-        self.due = self._quiet_due() or self.due
+        self.due = self._next_due_if_healthy() or self.due
 
-    def _quiet_due(self) -> float | None:
+    def _next_due_if_healthy(self) -> float | None:
         """Return when to check the neighbours next, or None if one is already overdue or suspected."""
         due = FOREVER
         # ``is_doubted`` and ``silent_since`` are inlined: this loop made half of an idle node's calls in a large mesh.
-        for each in self._neighbours.values():
-            if each.is_suspect or each.is_accused or each.is_disconnected:
+        for neighbour in self._neighbours.values():
+            if neighbour.is_suspect or neighbour.is_accused or neighbour.is_disconnected:
                 return None
-            if each.heard_at < each.monitored_until:
-                silent_since = max(each.heard_at, each.paused_until)
-                due = min(due, silent_since + each.timings.suspect_after_s)
-                if each.poll_at < due and (not each.has_answered or silent_since + each.poll_after_s < due):
-                    due = min(due, each.next_poll_at)
+            if neighbour.heard_at < neighbour.monitored_until:
+                silent_since = max(neighbour.heard_at, neighbour.paused_until)
+                due = min(due, silent_since + neighbour.timings.suspect_after_s)
+                # Compute ``next_poll_at`` only if it can be earlier than ``due``.
+                if neighbour.poll_at < due and (
+                    not neighbour.has_answered or silent_since + neighbour.poll_after_s < due
+                ):
+                    due = min(due, neighbour.next_poll_at)
         return due if due >= self.state.now else None
 
     def _monitored(self) -> list[Neighbour]:
@@ -676,12 +724,16 @@ class FailureDetector:
 
     def _count_silent(self) -> int:
         now = self.state.now
-        silent = (each for each in self._monitored() if each.silent_since < now - each.timings.suspect_after_s)
-        return sum(1 for each in silent if not self._is_busy(each))
+        silent = (
+            neighbour
+            for neighbour in self._monitored()
+            if neighbour.silent_since < now - neighbour.timings.suspect_after_s
+        )
+        return sum(1 for neighbour in silent if not self._is_busy(neighbour))
 
     def _timeout_factor(self, silent: int) -> float:
         """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
-        factor = 1.0 + 0.25 * self.local_health
+        factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
             factor *= 2.0
         return factor
@@ -700,29 +752,31 @@ class FailureDetector:
             factor *= 2.0
         return max(neighbour.silent_since + neighbour.timings.accuse_after_s * factor, neighbour.answer_by)
 
-    def _check(self, neighbour: Neighbour, factor: float) -> None:
+    def _escalate(self, neighbour: Neighbour, factor: float) -> None:
         """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
         # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine
         # (``SLOW``), wait until it is suspected: the usual cause is overload, which more checks would worsen.
         is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
-        if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
+        has_fallen_silent = is_poll_due and is_overdue and neighbour.has_answered
+        if has_fallen_silent and not neighbour.has_ended:
             self._check_others(neighbour)
+
         if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
             self._suspect(neighbour)
             self._end_pauses()
             self._alert_others(neighbour)
-        elif neighbour.ask_at <= now and not neighbour.is_accused:
+        elif neighbour.probe_at <= now and not neighbour.is_accused:
             self.ask(neighbour)
         elif is_poll_due:
             self._poll(neighbour)
-        is_asked = neighbour.is_suspect or neighbour.is_disconnected
-        if is_asked and not neighbour.is_accused and self._accuse_at(neighbour, factor) <= now:
-            self._accuse(
-                neighbour,
-                AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT,
-            )
+
+        was_probed = neighbour.is_suspect or neighbour.is_disconnected
+        may_accuse = was_probed and not neighbour.is_accused
+        if may_accuse and self._accuse_at(neighbour, factor) <= now:
+            reason = AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT
+            self._accuse(neighbour, reason)
 
     def _suspect(self, neighbour: Neighbour) -> None:
         neighbour.is_suspect = True
@@ -741,11 +795,11 @@ class FailureDetector:
             return
         is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
         notice = SuspicionNotice(suspect.alive.node_id)
-        for each in self:
-            is_own_client = each.kind is NodeKind.CLIENT and each.watch in HEARTBEATS
-            is_uninformed = each.kind is NodeKind.SERVER and each.is_connected and not is_known
-            if each is not suspect and (is_own_client or is_uninformed):
-                state.send_to(each.alive.contact, notice)
+        for neighbour in self:
+            is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in HEARTBEATS
+            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.is_connected and not is_known
+            if neighbour is not suspect and (is_own_client or is_uninformed):
+                state.send_to(neighbour.alive.contact, notice)
 
     def _report_suspected(self, neighbour: Neighbour) -> None:
         """Emit a SUSPECTED event for the neighbour, unless that has already been done.
@@ -769,12 +823,12 @@ class FailureDetector:
         if not self.state.is_excused(neighbour.alive.node_id):
             self._proposals.accuse(neighbour.alive, reason)
 
-    def _refuted(self, neighbour: Neighbour) -> None:
+    def _drop_suspicion(self, neighbour: Neighbour) -> None:
         """Stop suspecting a neighbour, because it has announced that it is still alive."""
         if neighbour.is_accused and not neighbour.is_lossy:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
-        self._clear(neighbour, neighbour.alive, "it reports that it is alive")
+        self._report_recovered(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
         # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
         if neighbour.is_connected:
@@ -810,5 +864,5 @@ class FailureDetector:
                 continue
             suspect_at = neighbour.silent_since + neighbour.timings.suspect_after_s
             at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else suspect_at
-            due = min(due, at, neighbour.ask_at)
+            due = min(due, at, neighbour.probe_at)
         return due

@@ -244,6 +244,7 @@ class _DialTarget(Struct):
 
     key: _Key
     addresses: tuple[tuple[str, int], ...]
+    # A persistent target is retried after a failure, and dialled again when its node is lost.
     is_persistent: bool = False
     # This lists the numbers of the open dials.
     dials: list[int] = field(default_factory=list)
@@ -260,6 +261,11 @@ class _DialTarget(Struct):
     has_answered: bool = False
     # These seeds come from the same host name or announcement.
     alternatives: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def is_seed(self) -> bool:
+        """Whether the target is an address at which any node may answer, and not a particular node."""
+        return isinstance(self.key, tuple)
 
 
 class Dialler:
@@ -285,8 +291,8 @@ class Dialler:
         self._effects: list[DialEffect] = []
 
     def next_deadline(self) -> float | None:
-        times = [t.deadline for t in self._targets.values() if t.dials]
-        times += [t.retry_at for t in self._targets.values() if t.retry_at is not None]
+        times = [target.deadline for target in self._targets.values() if target.dials]
+        times += [target.retry_at for target in self._targets.values() if target.retry_at is not None]
         return min(times, default=None)
 
     def is_open(self, dial: int) -> bool:
@@ -334,7 +340,7 @@ class Dialler:
         targets = [self._targets[address] for address in addresses if address in self._targets]
         for target in targets:
             target.alternatives = tuple(addresses)
-            target.has_answered = any(each.has_answered for each in targets)
+            target.has_answered = any(other.has_answered for other in targets)
 
     def met(self, now: float, node_id: str, addresses: Sequence[tuple[str, int]]) -> list[DialEffect]:
         """Update the seeds at ``addresses``, which belong to a node that has just answered.
@@ -367,7 +373,7 @@ class Dialler:
         """Process a welcome from this node, whose certificate was verified."""
         self._begin(now)
         target = self._target_by_dial.get(dial)
-        if target is not None and target.key in (contact.node_id, *target.addresses):
+        if target is not None and (target.is_seed or target.key == contact.node_id):
             port = self._ports[dial]
             self._finish(target, contact.node_id)
             for address in target.alternatives:
@@ -386,11 +392,11 @@ class Dialler:
         """
         self._begin(now)
         target = self._target_by_dial.get(dial)
-        if target is not None and code == "self" and isinstance(target.key, tuple):
+        if target is not None and code == "self" and target.is_seed:
             target.is_persistent = False
             self._finish(target, "")
         elif target is not None:
-            if code in TRANSIENT_REFUSALS and isinstance(target.key, tuple):
+            if code in TRANSIENT_REFUSALS and target.is_seed:
                 target.is_persistent = True
                 target.failures = 0
             self._fail_dial(target, dial, reason)
@@ -447,6 +453,7 @@ class Dialler:
         self._effects = []
 
     def _end(self) -> list[DialEffect]:
+        """Finish an input: dial the waiting targets, as far as ``MAX_DIALS`` allows, and return the effects."""
         for target in self._targets.values():
             if target.is_waiting and len(self._target_by_dial) + len(target.addresses) <= MAX_DIALS:
                 self._open(target)

@@ -64,7 +64,9 @@ class JoinBatcher:
         self._expected: dict[str, float] = {}
         # Only the latest request of each node is kept.
         self._waiting: dict[str, MembershipMessage] = {}
-        self._first_at = self._last_at = -inf
+        # The batch began at ``_first_at``, and the latest newcomer arrived at ``_last_at``.
+        self._first_at = -inf
+        self._last_at = -inf
         # This holds the arrival times of the last requests that were not held.
         self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)
         self.due = inf
@@ -126,7 +128,9 @@ class JoinBatcher:
             missing_s = MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S
             quiet_s = max(quiet_s, missing_s)
         quiet_s *= self._timeout_scale
-        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale):
+
+        release_at = min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale)
+        if self._waiting and now < release_at:
             self.due = now + CHECK_INTERVAL_S
             return {}
         waiting = self._waiting
@@ -175,7 +179,9 @@ class DialOrder:
 
         Even the node that connects first waits, because the nodes that started with it need time to receive the view.
         """
-        if not self._has_joined and (own.incarnation, own.node_id) < (new.incarnation, new.node_id):
+        # An incarnation is a start time in milliseconds.
+        started_first = (own.incarnation, own.node_id) < (new.incarnation, new.node_id)
+        if started_first and not self._has_joined:
             return NEWCOMER_S
         if self._started_together is None:
             started = (alive.incarnation for alive in self._members.values())

@@ -117,7 +117,9 @@ class Membership:
         self._due = -FOREVER
         # The next deadline of all parts except the heartbeats and the failure detector.
         self._rare_due = -FOREVER
+        # When a pause of this process was last detected, and deducted from the silence of the neighbours.
         self.excused_at = -FOREVER
+        # This is set by ``leave``.
         self.left = False
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -219,10 +221,13 @@ class Membership:
             neighbour = self._detector.get(sender)
             if (
                 neighbour is not None
+                # No heartbeat was lost, or losses are not counted.
                 and (message.number == neighbour.number + 1 or (message.number > 0 and not neighbour.counts_losses))
+                # The sender has the same view, has not restarted, and has no new rulings.
                 and message.digest == self.state.view.digest
                 and message.incarnation == neighbour.alive.incarnation
                 and message.rulings == neighbour.rulings
+                # There is no suspicion to clear, and no timer is overdue.
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at = now
@@ -356,7 +361,7 @@ class Membership:
         self.begin(now)
         state = self.state
         if not self.left and len(state.view) > 1 and state.is_new(state.own):
-            state.send(node_id, Hello(state.own, state.view.digest, 0))
+            state.send(node_id, Hello(state.own, state.view.digest, size=0))
         return self._end()
 
     def report(self, loads: tuple[tuple[int, int], ...]) -> None:
@@ -442,6 +447,9 @@ class Membership:
         self.exchange.process_digest(sender, message.digest)
 
     def _on_hello(self, sender: str, message: Hello) -> None:
+        """Handle the hello of a member, of a removed node, of a node with another view, or of a node that wants to
+        join.
+        """
         state = self.state
         alive = message.alive
         if alive.node_id != sender or not state.verifies(alive):
@@ -458,6 +466,7 @@ class Membership:
         elif message.size > 0:
             self.exchange.process_digest(sender, message.digest)
         else:
+            # A size of 0 is a request to join.
             self._proposals.put(alive)
             self.records.expect(alive, sender)
 
@@ -523,7 +532,7 @@ class Membership:
         alive = message.alive
         if alive is not None and alive.node_id == sender:
             if self.is_alone(alive, message.digest):
-                self._on_hello(sender, Hello(alive, message.digest, 0))
+                self._on_hello(sender, Hello(alive, message.digest, size=0))
                 return
             self.state.meet(alive.contact)
         body = self.exchange.answer(message)
@@ -546,7 +555,7 @@ class Membership:
         put, refuted = self._merger.select_alive(message)
         drop = self._merger.select_departures(sender, message, put)
         if refuted:
-            state.send(sender, ViewUpdate(0, 0, (), tuple(refuted)))
+            state.send(sender, ViewUpdate(base=0, digest=0, gone=tuple(refuted)))
         if put or drop:
             self._install(put, drop, sender, message)
         else:
@@ -612,6 +621,7 @@ class Membership:
             self._heartbeats.due = now
 
     def _end(self) -> Sequence[MembershipEffect]:
+        """Finish an input: send what the parts have collected, update the deadline, and return the effects."""
         self._proposals.flush()
         self.records.flush()
         self._rare_due = min(self._proposals.due, self._leader.due, self._self_state.due, self.records.due)
@@ -735,14 +745,16 @@ class ViewMerger:
                 self._self_state.removed(gone, sender)
                 continue
             member = state.member(node_id)
-            if member is None or outlives(member, gone):
-                if member is None and node_id not in state.gone:
+            if member is None:
+                if node_id not in state.gone:
                     self._record_unknown_departure(gone, is_answer=body.digest == 0)
+            elif outlives(member, gone):
+                continue
             elif self._believes(gone):
                 if not self._has_returned(returning, gone):
                     drop.append(gone)
             else:
-                state.send(node_id, ViewUpdate(0, 0, (), (gone,)))
+                state.send(node_id, ViewUpdate(base=0, digest=0, gone=(gone,)))
         return drop
 
     def _record_unknown_departure(self, gone: Departure, *, is_answer: bool) -> None:
@@ -753,7 +765,7 @@ class ViewMerger:
             state.record_unverified(gone)
         elif is_answer:
             # This node has proposed the departed one, which must now learn that it was removed.
-            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))
+            state.send(gone.node_id, ViewUpdate(base=0, digest=0, gone=(gone,)))
 
     @staticmethod
     def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:
@@ -764,10 +776,15 @@ class ViewMerger:
         """Whether a departure counts. In a small view, where one accuser suffices, this node's own observation wins."""
         if not self.state.is_proved(gone):
             return False
-        is_weak = isinstance(gone, Removal) and self.state.view.is_small_mesh
-        return not (is_weak and (self._detector.has_heard_from(gone.node_id) or self._must_check(gone.node_id)))
+        may_have_one_accuser = isinstance(gone, Removal) and self.state.view.is_small_mesh
+        if not may_have_one_accuser:
+            return True
+        if self._detector.has_heard_from(gone.node_id):
+            return False
+        is_polling = self._poll_if_unwatched(gone.node_id)
+        return not is_polling
 
-    def _must_check(self, node_id: str) -> bool:
+    def _poll_if_unwatched(self, node_id: str) -> bool:
         """Return whether to poll a node before believing its removal, and if so, start the poll.
 
         A node that returns from a partition has removed all other members, and those must not believe its removals. If
@@ -787,7 +804,7 @@ class ViewMerger:
         state = self.state
         gone = state.gone.get(sender)
         if gone is not None and self._removal_notices.allows(sender, state.now):
-            state.send(sender, ViewUpdate(0, 0, (), (gone,)))
+            state.send(sender, ViewUpdate(base=0, digest=0, gone=(gone,)))
 
     def handle_duplicate_name(self, alive: Alive) -> None:
         """React to another node that uses this node's name."""

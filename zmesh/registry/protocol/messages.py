@@ -147,7 +147,10 @@ class ViewRequest(Struct, array_like=True, frozen=True, tag=39):
 
 
 class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
-    """The difference between the view ``base`` (0: an empty one) and the view ``digest``."""
+    """The difference between the view ``base`` (0: an empty one) and the view ``digest``.
+
+    If both are 0, the update describes no view, and only tells its receiver of the departures in ``gone``.
+    """
 
     base: Unsigned
     digest: Unsigned

@@ -100,8 +100,9 @@ class _Machines:
             servers = clients
             clients = []
         self._clients = {alive.node_id for alive in clients}
+        # This maps each machine to its server nodes, the oldest first.
         self._rings: dict[str, list[str]] = {}
-        for alive in sorted(servers, key=lambda each: (each.incarnation, each.node_id)):
+        for alive in sorted(servers, key=lambda server: (server.incarnation, server.node_id)):
             self._rings.setdefault(machine_key(alive), []).append(alive.node_id)
         self._delegates = sorted((ring[0] for ring in self._rings.values()), key=ring_positions)
 
@@ -128,8 +129,11 @@ class _Machines:
         """
         local = self._rings.get(machine_key(client))
         candidates = local or self._delegates
-        if candidates and other.node_id == candidates[ring_positions(client.node_id)[0] % len(candidates)]:
-            return Watch.SLOW if local else Watch.FAST
+        if candidates:
+            # A hash of the name spreads the clients over the servers.
+            name_hash = ring_positions(client.node_id)[0]
+            if other.node_id == candidates[name_hash % len(candidates)]:
+                return Watch.SLOW if local else Watch.FAST
         is_remote_delegate = other.node_id in self._delegates and machine_key(other) != machine_key(client)
         return Watch.CONNECTED if is_remote_delegate else Watch.NONE
 

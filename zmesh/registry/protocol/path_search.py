@@ -113,7 +113,7 @@ class _Step(enum.Enum):
     # The check has failed. A report follows unless the member answers through a relay.
     REDIALLING = enum.auto()
     # A path works, so symptoms are ignored.
-    RESTING = enum.auto()
+    COOLDOWN = enum.auto()
 
 
 class _MemberSearch(Struct):
@@ -153,14 +153,15 @@ class PathSearch:
 
     def unreachable(self) -> list[tuple[Contact, str]]:
         """The members to which there has been no path for ``REPORT_AFTER_S``, with the failure at their addresses."""
-        return [(each.contact, each.failure) for each in self._searches.values() if each.is_lasting]
+        return [(search.contact, search.failure) for search in self._searches.values() if search.is_lasting]
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due."""
         if not self._searches:
             return None
+        # A running check has no deadline here, and a waiting search has none while no further check may start.
         idle = (_Step.CHECKING,) if self._may_check() else (_Step.CHECKING, _Step.WAITING)
-        return min((each.due for each in self._searches.values() if each.step not in idle), default=None)
+        return min((search.due for search in self._searches.values() if search.step not in idle), default=None)
 
     def suspect(self, now: float, contact: Contact, symptom: Symptom) -> None:
         """Process a sign that this node may have no path to a member."""
@@ -174,13 +175,13 @@ class PathSearch:
     def answered(self, now: float, node_id: str, *, is_relayed: bool) -> None:
         """Process a completed handshake. A relay leads to all ports, but a direct handshake proves only the first."""
         search = self._searches.get(node_id)
-        if search is None or search.step is _Step.RESTING:
+        if search is None or search.step is _Step.COOLDOWN:
             return
         if search.step is _Step.WAITING and not search.failure:
             if is_relayed or search.symptom is Symptom.NO_ROUTE:
                 del self._searches[node_id]
         elif is_relayed:
-            self._rest(now, search)
+            self._start_cooldown(now, search)
 
     def relay_added(self, now: float) -> None:
         """Process a new member that offers to relay: searches that are backing off begin their next round now."""
@@ -199,7 +200,7 @@ class PathSearch:
             return []
         if not failure:
             had_failed = bool(search.failure)
-            self._rest(now, search)
+            self._start_cooldown(now, search)
             return [Redial(search.contact)] if had_failed else []
         if not search.failure:
             search.first_failed_at = now
@@ -213,8 +214,8 @@ class PathSearch:
 
     def handle_timeout(self, now: float) -> list[PathEffect]:
         effects: list[PathEffect] = []
-        due = [each for each in self._searches.values() if each.due <= now and each.step is not _Step.CHECKING]
-        for search in sorted(due, key=lambda each: each.due):
+        due = [search for search in self._searches.values() if search.due <= now and search.step is not _Step.CHECKING]
+        for search in sorted(due, key=lambda search: search.due):
             node_id = search.contact.node_id
             member = self._peers.member(node_id)
             search.contact = member or search.contact
@@ -231,9 +232,9 @@ class PathSearch:
         return effects
 
     def _is_over(self, now: float, search: _MemberSearch, *, is_member: bool) -> bool:
-        """Whether a search can end: its rest is over, nobody needs the path, or the member responds again."""
+        """Whether a search can end: its cooldown is over, nobody needs the path, or the member responds again."""
         unused_s = UNUSED_S if is_member else REMOVED_S
-        if search.step is _Step.RESTING or now - search.last_symptom_at > unused_s * self._scale:
+        if search.step is _Step.COOLDOWN or now - search.last_symptom_at > unused_s * self._scale:
             return True
         if search.failure or search.symptom in (Symptom.STALLED, Symptom.REPORTED):
             # In these cases, frames from the member do not prove that this node can reach it.
@@ -241,10 +242,10 @@ class PathSearch:
         return self._peers.is_responding(search.contact.node_id, search.began_at)
 
     def _may_check(self) -> bool:
-        return sum(1 for each in self._searches.values() if each.step is _Step.CHECKING) < MAX_CHECKING
+        return sum(1 for search in self._searches.values() if search.step is _Step.CHECKING) < MAX_CHECKING
 
-    def _rest(self, now: float, search: _MemberSearch) -> None:
-        search.step = _Step.RESTING
+    def _start_cooldown(self, now: float, search: _MemberSearch) -> None:
+        search.step = _Step.COOLDOWN
         search.failure = ""
         search.is_lasting = False
         search.due = now + REST_S * self._scale
@@ -256,14 +257,16 @@ class PathSearch:
         that rotates with each round.
         """
         node_id = search.contact.node_id
-        candidates = [each for each in self._peers.intermediaries(node_id) if not self.is_failing(each.node_id)]
+        candidates = [
+            contact for contact in self._peers.intermediaries(node_id) if not self.is_failing(contact.node_id)
+        ]
         chosen = list(candidates[:1])
         if len(candidates) > 1:
             chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
         if search.rounds and now - search.first_failed_at >= REPORT_AFTER_S * self._scale:
             search.is_lasting |= self._peers.member(node_id) is not None
         is_lasting = search.is_lasting
-        effects: list[PathEffect] = [SendReport(each, node_id, search.failure, is_lasting) for each in chosen]
+        effects: list[PathEffect] = [SendReport(contact, node_id, search.failure, is_lasting) for contact in chosen]
         if chosen and is_lasting:
             effects.append(OfferPath(search.contact))
         search.rounds += 1

@@ -133,9 +133,9 @@ class RelaySelector:
         self.via: tuple[RelayAddress, ...] = ()
         self._relays: dict[str, _Relay] = {}
         self._failures: dict[str, _FailedDialBack] = {}
-        self._open: dict[str, AskDialBack] = {}
+        self._open_questions: dict[str, AskDialBack] = {}
         # For each question and peer, this holds when it may be asked again, and how often it has been asked.
-        self._asked: dict[str, tuple[float, int]] = {}
+        self._backoffs: dict[str, tuple[float, int]] = {}
         # These peers have dialled back successfully, so they are not candidates for a reserve relay.
         self._dialled_back: set[str] = set()
         self._serial = 0
@@ -162,7 +162,7 @@ class RelaySelector:
         failed = self._failures.get(contact.node_id)
         has_reported = failed is not None and failed.is_forwarded and now - failed.at < RENEWED_S * self._timeout_scale
         # Do not ask a working relay, nor a peer that has recently reported its failure and is served already.
-        if contact.node_id not in self._up() and not (failed and has_reported and self._is_served(failed)):
+        if contact.node_id not in self._relays_up() and not (failed and has_reported and self._is_served(failed)):
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
         return self._take_effects()
 
@@ -178,7 +178,7 @@ class RelaySelector:
         The connections are replaced while the tunnel opens, so that they are ready to announce it.
         """
         if not self._serial and relay.node_id not in self._relays:
-            self._offered(now, relay, offset)
+            self._handle_offer(now, relay, offset)
             if not self._has_reconnected:
                 self._has_reconnected = True
                 self._effects.append(Reconnect(restarts_handshakes=False))
@@ -187,25 +187,29 @@ class RelaySelector:
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
         """Process the answer to an ``AskDialBack``. ``is_direct`` is false if it came through a relay."""
         node_id = contact.node_id
-        asked = self._open.pop(contact.node_id, None)
+        asked = self._open_questions.pop(contact.node_id, None)
         if asked is None:
             return []
         if answer is None:
+            # The peer runs a version without relays.
             self._drop(node_id)
             self._effects.append(PeerCannotDial(node_id, None))
         elif asked.question is RelayQuestion.RELAY:
-            self._offered(now, contact, answer.offset if is_direct else 0)
+            self._handle_offer(now, contact, answer.offset if is_direct else 0)
         elif answer.failure:
-            answer = answer if is_direct else DialBack(answer.failure, answer.relays)
+            if not is_direct:
+                # A peer that is reached only through a relay cannot be one, so drop its offer.
+                answer = DialBack(answer.failure, answer.relays)
             if node_id in self._failures or len(self._failures) < MAX_REMEMBERED:
                 self._failures[node_id] = _FailedDialBack(contact, answer, now)
             if answer.offers_relay and self._is_useful_reserve(contact):
                 self._ask_to_relay(now, contact)
         elif answer.failure is not None:
+            # The failure is "", so the dial-back has succeeded. None would mean that it was not tried.
             self._failures.pop(node_id, None)
             if self._relays and len(self._dialled_back) < MAX_DIALLING:
                 self._dialled_back.add(node_id)
-        self._serve(now)
+        self._find_relays_for_peers(now)
         return self._take_effects()
 
     def reported(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
@@ -216,7 +220,7 @@ class RelaySelector:
             return []
         if known is not None or len(self._failures) < MAX_REMEMBERED:
             self._failures[node_id] = _FailedDialBack(contact, answer, now, is_forwarded=True)
-        self._serve(now)
+        self._find_relays_for_peers(now)
         return self._take_effects()
 
     def presume(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
@@ -226,13 +230,14 @@ class RelaySelector:
         return self.reported(now, contact, DialBack("no connection in either direction", relays))
 
     def unanswered(self, node_id: str) -> None:
-        self._open.pop(node_id, None)
+        self._open_questions.pop(node_id, None)
 
     def tunnel_changed(
         self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
     ) -> list[RelayEffect]:
+        """Process the new state of the tunnel to the relay ``node_id``."""
         relay = self._relays.get(node_id)
-        had_tunnel = bool(self._up())
+        had_tunnel = bool(self._relays_up())
         if relay is None:
             return []
         if (is_up, is_busy) != (relay.is_up, relay.is_busy):
@@ -247,26 +252,26 @@ class RelaySelector:
         relay.is_up = is_up
         relay.is_busy = is_busy
         relay.failure = failure
-        if had_tunnel and not self._up():
+        if had_tunnel and not self._relays_up():
             # The last tunnel is gone. Reset all backoffs, because any peer may know another relay.
-            self._asked.clear()
+            self._backoffs.clear()
             self._dialled_back.clear()
         self._announce()
-        self._serve(now)
+        self._find_relays_for_peers(now)
         return self._take_effects()
 
     def revoked(self, node_id: str) -> list[RelayEffect]:
         self._failures.pop(node_id, None)
         if node_id in self._relays:
-            self._asked.clear()
+            self._backoffs.clear()
         self._drop(node_id)
         return self._take_effects()
 
     def reset(self, now: float) -> list[RelayEffect]:
         """Process a change of this node's network or incarnation: its tunnels and all earlier answers are void."""
-        self._asked.clear()
+        self._backoffs.clear()
         self._dialled_back.clear()
-        self._open.clear()
+        self._open_questions.clear()
         for node_id, relay in self._relays.items():
             relay.is_up = False
             relay.is_busy = False
@@ -279,38 +284,49 @@ class RelaySelector:
 
         ``members`` is empty if this node is alone. ``candidates`` are the members that offer to relay.
         """
-        up = self._up()
+        up = self._relays_up()
         for node_id, relay in list(self._relays.items()):
             if not relay.is_up and not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
                 self._drop(node_id)
-            elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
+            elif not relay.is_up and relay.ask_at <= now and node_id not in self._open_questions:
                 relay.ask_at = now + DOWN_S * self._timeout_scale
                 ask = AskDialBack(relay.contact, RelayQuestion.RELAY)
-                self._open[node_id] = ask
+                self._open_questions[node_id] = ask
                 self._effects.append(ask)
         if self.wants_reserve:
-            # Without a tunnel this node soon has no members, but those that have offered lately may still be up.
-            lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
-            offered = [each.contact for each in lately if each.answer.offers_relay and not up]
-            untried = (
-                each for each in candidates if each.node_id not in self._dialled_back and self._is_useful_reserve(each)
-            )
-            for contact in itertools.chain(untried if len(self._dialled_back) < MAX_DIALLING else (), offered):
-                if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
-                    break
+            self._seek_reserve(now, candidates, has_tunnel=bool(up))
         if members:
             self._drop_unused(now, members)
-        self._serve(now)
+        self._find_relays_for_peers(now)
         return self._take_effects()
 
     # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def _seek_reserve(self, now: float, candidates: Iterable[Contact], *, has_tunnel: bool) -> None:
+        """Ask one member that could become a reserve relay to dial back."""
+        untried: Iterable[Contact] = ()
+        if len(self._dialled_back) < MAX_DIALLING:
+            untried = (
+                peer for peer in candidates if peer.node_id not in self._dialled_back and self._is_useful_reserve(peer)
+            )
+        offered: list[Contact] = []
+        if not has_tunnel:
+            # Without a tunnel this node soon has no members, but those that have offered lately may still be up.
+            recent = [failed for failed in self._failures.values() if now - failed.at < STALE_S * self._timeout_scale]
+            offered = [failed.contact for failed in recent if failed.answer.offers_relay]
+        for contact in itertools.chain(untried, offered):
+            if contact.node_id in self._relays:
+                continue
+            was_asked = self._ask(now, contact, RelayQuestion.DIAL_BACK)
+            if was_asked:
+                return
 
     def _take_effects(self) -> list[RelayEffect]:
         effects = self._effects
         self._effects = []
         return effects
 
-    def _up(self) -> list[str]:
+    def _relays_up(self) -> list[str]:
         return [node_id for node_id, relay in self._relays.items() if relay.is_up]
 
     def _machines_up(self) -> set[str]:
@@ -322,32 +338,34 @@ class RelaySelector:
         A second relay on the same machine protects only against a crash, so the search continues after it.
         """
         is_elsewhere = contact.machine not in self._machines_up()
-        return self.wants_reserve and (is_elsewhere or len(self._up()) < TARGET_TUNNELS)
+        return self.wants_reserve and (is_elsewhere or len(self._relays_up()) < TARGET_TUNNELS)
 
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
         """Ask a peer a question, unless its backoff or a limit prevents that. Returns whether it was asked."""
         key = f"{question.value} {contact.node_id}"
-        ask_at, times = self._asked.get(key, (now, 0))
+        ask_at, times = self._backoffs.get(key, (now, 0))
         # Unreachable peers leave their questions open. So that they cannot block everything, each kind of question has
         # its own limit, and questions to the current relays, which may be frozen, do not count.
-        questions = sum(1 for name, ask in self._open.items() if ask.question is question and name not in self._relays)
-        if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
+        questions = sum(
+            1 for name, ask in self._open_questions.items() if ask.question is question and name not in self._relays
+        )
+        if ask_at > now or contact.node_id in self._open_questions or questions >= MAX_QUESTIONS:
             return False
-        if len(self._asked) >= MAX_REMEMBERED:
-            del self._asked[next(iter(self._asked))]
+        if len(self._backoffs) >= MAX_REMEMBERED:
+            del self._backoffs[next(iter(self._backoffs))]
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
-        backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._up() else ASK_AGAIN
-        self._asked[key] = now + backoff.pause_s(times) * self._timeout_scale, times
+        backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._relays_up() else ASK_AGAIN
+        self._backoffs[key] = now + backoff.pause_s(times) * self._timeout_scale, times
         ask = AskDialBack(contact, question)
-        self._open[contact.node_id] = ask
+        self._open_questions[contact.node_id] = ask
         self._effects.append(ask)
         return True
 
     def _ask_to_relay(self, now: float, contact: Contact) -> bool:
-        has_room = len(self._up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
+        has_room = len(self._relays_up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
         return has_room and self._ask(now, contact, RelayQuestion.RELAY)
 
-    def _offered(self, now: float, contact: Contact, offset: int) -> None:
+    def _handle_offer(self, now: float, contact: Contact, offset: int) -> None:
         """Process a member's offer to relay at the port ``offset``, where 0 means that it does not relay.
 
         A new or changed offer opens a tunnel. At the limit of relays, it replaces one whose tunnel is down.
@@ -361,7 +379,7 @@ class RelaySelector:
                 relay.since = now
             relay.contact = contact
         else:
-            down = [name for name, each in self._relays.items() if not each.is_up]
+            down = [name for name, other in self._relays.items() if not other.is_up]
             if len(self._relays) >= MAX_RELAYS and relay is None:
                 if not down:
                     return
@@ -383,21 +401,23 @@ class RelaySelector:
         tunnels = [
             RelayAddress(name, relay.offset, relay.serial) for name, relay in self._relays.items() if relay.is_up
         ]
-        via = tuple(tunnels or (each for each in self.via if each.relay in self._relays))
+        via = tuple(tunnels)
+        if not via:
+            via = tuple(address for address in self.via if address.relay in self._relays)
         if via != self.via:
             self.via = via
             self._effects.append(AnnounceRelays(via))
 
     def _is_served(self, failed: _FailedDialBack) -> bool:
-        up = self._up()
+        up = self._relays_up()
         return any(contact.node_id in up for contact in failed.relays)
 
     def _is_needed(self, node_id: str) -> bool:
         """Whether this relay could serve a peer that has no working relay yet."""
-        unserved = [each for each in self._failures.values() if not self._is_served(each)]
-        return any(contact.node_id == node_id for each in unserved for contact in each.relays)
+        unserved = [failed for failed in self._failures.values() if not self._is_served(failed)]
+        return any(contact.node_id == node_id for failed in unserved for contact in failed.relays)
 
-    def _serve(self, now: float) -> None:
+    def _find_relays_for_peers(self, now: float) -> None:
         """Find a relay for each recently failed dial-back that has none, or report why there is none."""
         wait_s = FAILED_S * self._timeout_scale
         for node_id, failed in self._failures.items():
@@ -408,13 +428,18 @@ class RelaySelector:
             # Give a tunnel that is being opened, and then an open question, time to succeed.
             if any(now - relay.since < wait_s for relay in tried):
                 continue
-            asked = [self._open[name].question for name in names if name in self._open and name not in self._relays]
+            asked = [
+                self._open_questions[name].question
+                for name in names
+                if name in self._open_questions and name not in self._relays
+            ]
             # A dial-back of the peer that has sent a report will probably stay unanswered.
             is_asking = RelayQuestion.RELAY in asked if failed.is_forwarded else bool(asked)
             if is_asking and now - failed.at < wait_s:
                 continue
             # Ask another of the peer's relays. If the time is up nevertheless, report the failure below.
-            if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
+            has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
+            if has_asked and now - failed.at < wait_s:
                 continue
             if failed.is_forwarded:
                 # The peer that sent the report decides when its failure counts as lasting.
@@ -431,7 +456,7 @@ class RelaySelector:
         Callers stop using a relay by themselves when they find a direct path.
         """
         relays: Sequence[_Relay] = list(self._relays.values())
-        wait_s = (IDLE_S if self._up() else STALE_S) * self._timeout_scale
+        wait_s = (IDLE_S if self._relays_up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
             return
         for node_id, failed in list(self._failures.items()):

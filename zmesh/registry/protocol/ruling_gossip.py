@@ -121,7 +121,10 @@ class RulingExchange:
             self.state.send(sender, RulingUpdate(self._store.digest, self._store.data()))
 
     def spread(self, rulings: tuple[bytes, ...], source: str = "") -> None:
-        """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why."""
+        """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why.
+
+        ``source`` is the neighbour that has sent them, or "" if this node is the first to spread them.
+        """
         if not rulings:
             return
         for neighbour in self._detector:

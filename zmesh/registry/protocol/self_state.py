@@ -3,6 +3,9 @@
 ``SelfState`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
 heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than
 this one.
+
+A *view* is the list of members, which holds a signed ``Alive`` statement of each. A node's *incarnation* identifies one
+run of its process, and is normally its start time in milliseconds.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ class IncarnationBumper:
     def process_departure(self, gone: Departure) -> bool:
         """Process a departure of this node's name. Returns whether only a higher incarnation could overcome it."""
         state = self.state
+        # A leave ends its incarnation for good, but a node can return from a removal in the same incarnation.
         lowest = state.own.incarnation if isinstance(gone, Left) else state.own.incarnation + 1
         if gone.incarnation < lowest:
             return False
@@ -68,7 +72,10 @@ class IncarnationBumper:
         It is believed only while this node is alone, and has next to nothing to lose.
         """
         is_believed = len(self.state.view) == 1 and self._unproved < MAX_UNPROVED
-        if is_believed and self.request_incarnation(above):
+        if not is_believed:
+            return
+        was_requested = self.request_incarnation(above)
+        if was_requested:
             self._unproved += 1
 
     def has_asked_above(self, incarnation: int) -> bool:
@@ -123,10 +130,14 @@ class SelfState:
         # This counts the recent returns after a removal.
         self._returns = 0
         self._returned_at = -FOREVER
+        # After a removal, this node must stay in contact for ``_wait_s``. The last contact was at ``_contact_at``.
         self._wait_s = 0.0
         self._contact_at = -FOREVER
         self._removal: Removal | None = None
         self.bumper = self.bumper_type(state)
+
+        # These four timers start a return after a removal, a request for admission, a greeting to a lost member, and a
+        # new life after a partition. ``due`` is the earliest of them.
         self._return_at = FOREVER
         self._hello_at = FOREVER
         self._reunion_at = FOREVER
@@ -165,11 +176,13 @@ class SelfState:
         """Process another node's report that this one has left or was removed."""
         state = self.state
         own = self.state.own
-        if self.bumper.process_departure(gone) or isinstance(gone, Left) or gone.incarnation != own.incarnation:
+        needs_new_incarnation = self.bumper.process_departure(gone)
+        if needs_new_incarnation or isinstance(gone, Left) or gone.incarnation != own.incarnation:
             return
         self._record_contact()
         if gone.life < own.life:
-            state.send(informer, Hello(own, state.view.digest, 0))
+            # This node has already returned from that removal, so tell the informer.
+            state.send(informer, Hello(own, state.view.digest, size=0))
             return
         if self._removal is None or gone.life > self._removal.life:
             self._removal = gone
@@ -298,11 +311,12 @@ class SelfState:
     def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
         state = self.state
-        hello = Hello(state.own, state.view.digest, 0)
+        hello = Hello(state.own, state.view.digest, size=0)
         is_alone = len(state.view) == 1
         if self._removal is not None:
             state.send(self._informer, hello)
             others = [name for name in (*state.view.members, *state.lost) if name != state.own.node_id]
+            # Also ask a random node. If there is none, ``send`` ignores the empty name.
             state.send(state.random.choice(others or [""]), hello)
         if is_alone:
             # Drop seeds whose incarnation has ended.
@@ -318,6 +332,7 @@ class SelfState:
         probability = 2.0 * len(state.lost) / len(state.view)
         if state.lost and not self.is_out and state.random.random() < probability:
             lost = state.random.choice(list(state.lost.values()))
+            # A client that is not alone leaves lost clients to the other nodes.
             is_left_to_others = state.own_kind is NodeKind.CLIENT and len(state.view) > 1
             if not (is_left_to_others and state.kind_of(lost) is NodeKind.CLIENT):
                 state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
@@ -403,6 +418,7 @@ class HeartbeatSender:
             self.due = min(self.due, self.state.now + self._interval_s)
 
     def beat(self) -> None:
+        """Send one round of heartbeats, and schedule the next."""
         state = self.state
         detector = self._detector
         self._number += 1
@@ -422,7 +438,8 @@ class HeartbeatSender:
         else:
             self._refutations.clear()
         self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
-        if not (detector.contacts or detector.fast_rotation or is_accused or self.loads):
+        needs_fast_beats = detector.contacts or detector.fast_rotation or is_accused or self.loads
+        if not needs_fast_beats:
             self.due = self._slow_due
 
     def _audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
@@ -442,12 +459,14 @@ class HeartbeatSender:
             return audience
         # A node that has loads, or is accused, sends to all connected neighbours without pauses. When its loads end,
         # everyone who received them gets one more heartbeat, which clears them.
-        for each in detector:
-            each.skips = 0
+        for neighbour in detector:
+            neighbour.skips = 0
         readers = [
-            each.alive
-            for each in detector
-            if each.is_connected or each.is_monitored or (each.alive.node_id in self._load_readers and not self.loads)
+            neighbour.alive
+            for neighbour in detector
+            if neighbour.is_connected
+            or neighbour.is_monitored
+            or (neighbour.alive.node_id in self._load_readers and not self.loads)
         ]
         names = dict.fromkeys(alive.node_id for alive in readers)
         self._load_readers = self._load_readers | names if self.loads else {}

@@ -7,7 +7,11 @@ description.
 A view has four *rings*, each of which orders the members by a different hash of their names. In a *wide* view, which
 has more than ``near_size`` members, a node's *neighbours* are the nodes next to it on the rings, about eight in all. So
 all nodes with the same view derive the same neighbours, and no node chooses which others it watches. In a small view,
-all members are neighbours.
+all members are neighbours. Seen from a member, its neighbours are its *observers*, which *accuse* it if it fails.
+
+A statement names its node's *incarnation*, which grows with each restart, and its *life*, which grows when the node
+returns after a removal. Two lists describe the change from one view to the next: ``put`` has the new or changed
+statements, and ``drop`` has the members that have left or were removed.
 
 ``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``RecordStore`` fetches the
 records of members, and ``ViewExchange`` spreads new views.
@@ -158,9 +162,13 @@ class View:
     def _pick_leaders(self, seed: int, attempt: int) -> tuple[str, ...]:
         ring = self._rings[0]
         # Fibonacci hashing: the product with 2**64 / golden ratio spreads similar seeds over the ring.
-        start = bisect_left(ring, ((seed * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + LEADERS * attempt
-        count = min(LEADERS, len(ring))
-        return tuple(ring[(start + i) % len(ring)][1] for i in range(count))
+        position = (seed * 0x9E3779B97F4A7C15) & DIGEST_MASK
+        start = bisect_left(ring, (position, "")) + LEADERS * attempt
+        leaders = []
+        for index in range(start, start + min(LEADERS, len(ring))):
+            _, name = ring[index % len(ring)]
+            leaders.append(name)
+        return tuple(leaders)
 
     def _everyone_but(self, node_id: str) -> tuple[str, ...]:
         return tuple(name for _, name in self._rings[0] if name != node_id)
@@ -192,7 +200,7 @@ class ViewStore:
         old = view.members if view is not None else {}
         put = list(put)
         drop = list(drop)
-        # The digest is the sum of the tokens of all members' statements, so it can be updated incrementally.
+        # The digest is the sum of the hashes (``token``) of all statements, so it can be updated incrementally.
         digest = view.digest if view is not None else 0
         for node_id in drop:
             digest -= old[node_id].token
@@ -202,7 +210,7 @@ class ViewStore:
         digest &= DIGEST_MASK
         known = self._views.get(digest)
         if known is None:
-            known = self._remember(_make(view, put, drop, digest, self._near_size))
+            known = self._remember(_build_view(view, put, drop, digest, self._near_size))
         return known
 
     def _remember(self, view: View) -> View:
@@ -212,7 +220,7 @@ class ViewStore:
         return view
 
 
-def _make(view: View | None, put: list[Alive], drop: list[str], digest: int, near_size: int) -> View:
+def _build_view(view: View | None, put: list[Alive], drop: list[str], digest: int, near_size: int) -> View:
     members = dict(view.members) if view is not None else {}
     for node_id in drop:
         del members[node_id]
@@ -276,7 +284,25 @@ class MembershipState:
         self.settings = settings
         self.signer = signer
         self.random = random
+        self.revocation_of = revocation_of
+        self._store = store
+
+        # -- the input that is being processed
+        self.now = float("-inf")
+        self.effects: list[MembershipEffect] = []
+
+        # -- the present view and the last few
         self.view = store.changed(None, [own], [])
+        self.views = 0  # This counts the views installed since the start.
+        self.installed_at: deque[float] = deque(maxlen=HISTORY)
+        # These map an earlier view's digest to that view, to the time when it was replaced, and to the cached update
+        # that leads from it to the present view.
+        self._history: dict[int, View] = {}
+        self._replaced_at: dict[int, float] = {}
+        self._updates: dict[int, ViewUpdate] = {}
+
+        # -- nodes outside the view
+        # Each leave or removal is kept as a tombstone, so that an old statement cannot bring its node back.
         self.gone: dict[str, Departure] = {}
         self.gone_at: dict[str, float] = {}
         # The departures of these nodes are unverified, so they are not forwarded to newcomers.
@@ -287,31 +313,22 @@ class MembershipState:
         self.strangers: dict[str, Contact] = {}
         # This maps revoked nodes to their certificates. Nothing is sent to these nodes.
         self.excluded: dict[str, bytes] = {}
-        self.installed_at: deque[float] = deque(maxlen=HISTORY)
-        # This counts the views installed since the start.
-        self.views = 0
-        self.now = float("-inf")
-        self.effects: list[MembershipEffect] = []
-        self.revocation_of = revocation_of
-        # An excused member is not accused of silence, because it cannot dial this node.
-        self.is_excused: Callable[[str], bool] = lambda node_id: False
+
+        # -- what the records say. ``Membership`` replaces the callbacks with the methods of its ``RecordStore``.
         self.own_kind = NodeKind.EARLIER
-        # A member's kind is None until its record has arrived.
         self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER
         self.accepts_pauses: Callable[[str], bool] = lambda node_id: False
         self.busy_limit_of: Callable[[str], float] = lambda node_id: 0.0
-        # ``FailureDetector`` maintains the next three sets of neighbours. The last two are empty in a wide view.
-        # These neighbours are on this node's rings of heartbeats.
+
+        # -- neighbours. ``FailureDetector`` maintains the three sets, of which the last two are empty in a wide view.
+        # These neighbours exchange heartbeats with this node. Those of the kind ``EARLIER`` are left out.
         self.beside: tuple[str, ...] = ()
         # This node announces no views to these neighbours.
         self.unconnected: frozenset[str] = frozenset()
         # These neighbours are or may be clients, so they are not asked to take part in decisions.
         self.clients: frozenset[str] = frozenset()
-        self._store = store
-        self._history: dict[int, View] = {}
-        # This holds the time at which each view in ``_history`` was replaced.
-        self._replaced_at: dict[int, float] = {}
-        self._bodies: dict[int, ViewUpdate] = {}
+        # An excused member is not accused of silence, because it cannot dial this node.
+        self.is_excused: Callable[[str], bool] = lambda node_id: False
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -363,7 +380,7 @@ class MembershipState:
 
     def was_observer(self, accuser: str, node_id: str) -> bool:
         """Whether ``accuser`` watched the node in one of the last views."""
-        return any(node_id in v.members and accuser in v.neighbours(node_id) for v in self._history.values())
+        return any(node_id in view.members and accuser in view.neighbours(node_id) for view in self._history.values())
 
     def refuses(self, contact: Contact) -> str:
         """Return why a contact is refused: "self", "duplicate_name" or "superseded". Returns "" if it is accepted."""
@@ -387,7 +404,8 @@ class MembershipState:
 
     def verifies(self, statement: Statement, author: Alive | None = None) -> bool:
         """Check the signature, and that the author is not revoked. ``author`` is needed only if it is not a member."""
-        author = author or (statement if isinstance(statement, Alive) else self._author_of(statement))
+        if author is None:
+            author = statement if isinstance(statement, Alive) else self._author_of(statement)
         if author is None or self.excluded.get(author.node_id) == author.certificate:
             return False
         return self.signer.verify(author, statement) and not self.revocation_of(author.certificate)
@@ -400,24 +418,23 @@ class MembershipState:
         """Whether the departure is signed by the node, or by enough of its observers."""
         if isinstance(gone, Left):
             return self.verifies(gone)
-        accusers = {a.accuser for a in gone.accusations if self._counts(a, gone)}
+        accusers = {accusation.accuser for accusation in gone.accusations if self._supports_removal(accusation, gone)}
         return len(accusers) >= self.quorum(gone.node_id)
 
     def batch_wait_s(self, *, are_many: bool = False) -> float:
         """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
         # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
-        wait: float = self.settings.batch_s * (2.0 if self.view.is_small_mesh else 4.0) ** recent
-        members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
-        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_MIN_SHARE), 1.0))
+        growth = 2.0 if self.view.is_small_mesh else 4.0
+        wait_s: float = self.settings.batch_s * growth**recent
+        full_size = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
+        share = min(max(len(self.view) / full_size, BATCH_MIN_SHARE), 1.0)
+        return min(wait_s, self.settings.batch_max_s * share)
 
-    def _counts(self, accusation: Accusation, gone: Removal) -> bool:
+    def _supports_removal(self, accusation: Accusation, gone: Removal) -> bool:
         """Whether an accusation supports a removal: it is about the same life, and an observer has signed it."""
-        is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
-            gone.node_id,
-            gone.incarnation,
-            gone.life,
-        )
+        accused = (accusation.node_id, accusation.incarnation, accusation.life)
+        is_about = accused == (gone.node_id, gone.incarnation, gone.life)
         accuser = accusation.accuser
         node_id = gone.node_id
         may_accuse = self.is_observer(accuser, node_id) or self.was_observer(accuser, node_id)
@@ -431,14 +448,15 @@ class MembershipState:
 
     def body_from(self, digest: int) -> ViewUpdate:
         """Return the update that leads from the view with this digest to the current view."""
-        body = self._bodies.get(digest)
+        body = self._updates.get(digest)
         if body is None:
-            body = self._bodies[digest] = self._difference(digest)
+            body = self._updates[digest] = self._difference(digest)
         return body
 
     def _difference(self, digest: int) -> ViewUpdate:
         old = self._history.get(digest)
         if old is None:
+            # That view is not remembered, so send everything. The base 0 stands for the empty view.
             ends = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
             return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), ends)
         before = old.members
@@ -448,12 +466,16 @@ class MembershipState:
         return ViewUpdate(digest, self.view.digest, put, drop)
 
     def install(self, put: list[Alive], drop: list[Departure], body: ViewUpdate | None = None) -> ViewUpdate:
-        """Switch to the next view, report the changes, and return the update that leads there."""
+        """Switch to the next view, report the changes, and return the update that leads there.
+
+        ``body`` is the update that another node has sent, if any. It is reused if it describes exactly this change.
+        """
         old = self.view
         self.record_departures(drop)
         new = self._store.changed(old, put, [gone.node_id for gone in drop])
         self._notify_changes(old, put, drop)
         self._remember(old)
+        # An earlier view can return, for example when the member that joined last leaves.
         self._history.pop(new.digest, None)
         self._replaced_at.pop(new.digest, None)
         self.view = new
@@ -461,7 +483,7 @@ class MembershipState:
         self.installed_at.append(self.now)
         if body is None or (body.base, body.digest) != (old.digest, new.digest):
             body = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
-        self._bodies = {old.digest: body}
+        self._updates = {old.digest: body}
         return body
 
     def _remember(self, old: View) -> None:
@@ -500,29 +522,27 @@ class MembershipState:
 
     def _notify_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
         for gone in drop:
-            before = old.members[gone.node_id]
-            if gone.node_id in self.excluded:
-                reason = self.revocation_of(before.certificate)
-                self.effects.append(NotifyMember(MemberEventKind.LEFT, before, reason))
-                continue
-            if isinstance(gone, Left):
-                self.effects.append(
-                    NotifyMember(MemberEventKind.LEFT, before, "it shut down gracefully", has_ended=True)
-                )
-                continue
-            self.lost[gone.node_id] = before
-            self.strangers.pop(gone.node_id, None)
-            silent_to = len(gone.accusations)
-            reason = (
-                f"{silent_to} nodes receive no heartbeats from it" if silent_to > 1 else "its heartbeats have stopped"
-            )
-            has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
-            self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
+            self._notify_departure(old.members[gone.node_id], gone)
         for alive in put:
             self.lost.pop(alive.node_id, None)
             event_kind = self._event_kind(old.members.get(alive.node_id), alive)
             if event_kind is not None and alive.node_id != self.own.node_id:
                 self.effects.append(NotifyMember(event_kind, alive))
+
+    def _notify_departure(self, member: Alive, gone: Departure) -> None:
+        """Report that a member was revoked, has left or has died. A dead one is remembered, since it may return."""
+        if gone.node_id in self.excluded:
+            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, self.revocation_of(member.certificate)))
+            return
+        if isinstance(gone, Left):
+            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, "it shut down gracefully", has_ended=True))
+            return
+        self.lost[gone.node_id] = member
+        self.strangers.pop(gone.node_id, None)
+        accusers = len(gone.accusations)
+        reason = f"{accusers} nodes receive no heartbeats from it" if accusers > 1 else "its heartbeats have stopped"
+        has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
+        self.effects.append(NotifyMember(MemberEventKind.DIED, member, reason, has_ended=has_ended))
 
     def _event_kind(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
         if before is None:
@@ -540,7 +560,9 @@ class MembershipState:
 
         If a lost member was met again, its newer contact is used, because its addresses may have changed.
         """
-        alive = self.view.members.get(node_id) or (None if node_id in self.strangers else self.lost.get(node_id))
+        alive = self.view.members.get(node_id)
+        if alive is None and node_id not in self.strangers:
+            alive = self.lost.get(node_id)
         return alive.contact if alive is not None else self.strangers.get(node_id)
 
     def send(self, node_id: str, message: MembershipMessage) -> None:
@@ -579,6 +601,7 @@ REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)
 # In a wide view, records are forwarded in batches at this interval while more are expected. A leader gets each changed
 # record separately, and each would otherwise reach every member in a message of its own.
 FORWARD_INTERVAL_S: Final = 0.2
+# Unused records are deleted only once there are this many more records than known nodes.
 PRUNE_SLACK: Final = 64
 # The records of at most this many joining nodes are fetched before those nodes are members.
 MAX_EXPECTED: Final = 1024
@@ -617,8 +640,8 @@ class RecordStore:
         self.state = state
         # This maps each node's name to a (hash, record) pair.
         self.records: dict[str, tuple[bytes, bytes]] = {}
+        # These records are missing. Each first waits in ``_queue``, and is in ``_asked`` while its request is open.
         self.wants: dict[str, MissingRecord] = {}
-        # The records of these nodes are missing, and wait to be requested.
         self._queue: dict[str, None] = {}
         self._asked: dict[str, None] = {}
         # These nodes are joining, so their records are fetched in advance.
@@ -633,7 +656,10 @@ class RecordStore:
         """The member's current record, if it is here."""
         member = self.state.member(node_id)
         found = self.records.get(node_id)
-        return found[1] if found is not None and member is not None and found[0] == member.record_hash else None
+        if found is None or member is None:
+            return None
+        record_hash, record = found
+        return record if record_hash == member.record_hash else None
 
     def kind_of(self, alive: Alive) -> NodeKind | None:
         """The kind of a present or lost member, or None until its record has arrived."""
@@ -643,7 +669,8 @@ class RecordStore:
     def accepts_pauses(self, node_id: str) -> bool:
         """Whether a node understands ``Heartbeat.pause``. Ask only once ``kind_of`` has found its present record."""
         try:
-            return known_record(self.records[node_id][1]).is_revision_7
+            _, encoded = self.records[node_id]
+            return known_record(encoded).is_revision_7
         except (KeyError, ProtocolViolation):
             return False
 
@@ -653,7 +680,8 @@ class RecordStore:
         A node whose latest record is missing may serve some: its first job can take the GIL before that is fetched.
         """
         try:
-            record = known_record(self.records[node_id][1])
+            _, encoded = self.records[node_id]
+            record = known_record(encoded)
         except (KeyError, ProtocolViolation):
             return 0.0
         return record.busy_limit_s if record.serves_functions or node_id in self.wants else 0.0
@@ -676,7 +704,7 @@ class RecordStore:
             if isinstance(gone, Left):
                 self.records.pop(gone.node_id, None)
         for alive in put:
-            self._learn(alive, source)
+            self._require_record(alive, source)
         self._prune()
 
     def expect(self, alive: Alive, source: str) -> None:
@@ -686,7 +714,8 @@ class RecordStore:
             while len(self.expected) >= MAX_EXPECTED:
                 self._abandon(next(iter(self.expected)))
             self.expected[node_id] = None
-            if self.records.get(node_id, (b"",))[0] != alive.record_hash:
+            stored_hash, _ = self.records.get(node_id, (b"", b""))
+            if stored_hash != alive.record_hash:
                 self.wants[node_id] = MissingRecord(alive.record_hash, source)
                 self._queue[node_id] = None
 
@@ -694,7 +723,8 @@ class RecordStore:
         for known in (self.expected, self.wants, self._asked, self._queue):
             known.pop(node_id, None)
 
-    def _learn(self, alive: Alive, source: str) -> None:
+    def _require_record(self, alive: Alive, source: str) -> None:
+        """Report the record that a new statement names, or queue a request for it. Drop an outdated request."""
         node_id = alive.node_id
         want = self.wants.get(alive.node_id)
         if want is not None and want.record_hash != alive.record_hash:
@@ -703,9 +733,9 @@ class RecordStore:
             want = None
         if node_id == self.state.own.node_id or not alive.record_hash or want is not None:
             return
-        known = self.records.get(node_id)
-        if known is not None and known[0] == alive.record_hash:
-            self.state.effects.append(NotifyRecord(alive, known[1]))
+        stored_hash, record = self.records.get(node_id, (b"", b""))
+        if stored_hash == alive.record_hash:
+            self.state.effects.append(NotifyRecord(alive, record))
             return
         self.wants[node_id] = MissingRecord(alive.record_hash, source)
         self._queue[node_id] = None
@@ -713,7 +743,9 @@ class RecordStore:
     def _prune(self) -> None:
         known = (self.state.view.members, self.state.lost, self.expected)
         if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
-            self.records = {name: kept for name, kept in self.records.items() if any(name in some for some in known)}
+            self.records = {
+                name: entry for name, entry in self.records.items() if any(name in group for group in known)
+            }
 
     # -- asking --------------------------------------------------------------------------------------------------------
 
@@ -744,9 +776,14 @@ class RecordStore:
         state = self.state
         if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
             return want.source
-        # In a wide view a neighbour is asked before the record's own node, to which everybody would have to connect.
-        attempt = max(1, want.attempt) if state.view.is_small_mesh or want.attempt != 1 else 2
-        return state.random.choice(state.view.neighbours(state.own.node_id)) if attempt % 2 == 0 else node_id
+        if want.attempt == 0:
+            asks_owner = True
+        elif want.attempt == 1:
+            # In a wide view a neighbour is asked before the owner, to which everybody would have to connect.
+            asks_owner = state.view.is_small_mesh
+        else:
+            asks_owner = want.attempt % 2 == 1
+        return node_id if asks_owner else state.random.choice(state.view.neighbours(state.own.node_id))
 
     def handle_timeout(self) -> None:
         """Forward the collected records, and request overdue ones from other nodes."""
@@ -810,7 +847,7 @@ class RecordStore:
             if want is None:
                 continue
             if self.is_sound(want.record_hash, record):
-                self._take(node_id, want, record)
+                self._store_fetched(node_id, want, record)
                 for waiting in want.waiting:
                     self._to_forward.setdefault(waiting, []).append((node_id, record))
             elif node_id in self._asked and want.attempt < 2:
@@ -839,7 +876,7 @@ class RecordStore:
         """Whether the record has the hash that its node signed."""
         return record_hash_of(record) == record_hash
 
-    def _take(self, node_id: str, want: MissingRecord, record: bytes) -> None:
+    def _store_fetched(self, node_id: str, want: MissingRecord, record: bytes) -> None:
         del self.wants[node_id]
         self._asked.pop(node_id, None)
         self.records[node_id] = (want.record_hash, record)
@@ -884,12 +921,12 @@ class ViewExchange:
         is_small = len(body.alive) + len(body.gone) <= MAX_PUSHED
         digest = state.view.digest
         size = len(state.view)
-        known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
-        unknown = Hello(state.own, digest, size)
+        for_members: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
+        for_newcomers = Hello(state.own, digest, size)
         self._pulled = None
         for node_id in dict.fromkeys((*audience, *state.beside)):
             if node_id != source and node_id in state.view.members and node_id not in state.unconnected:
-                state.send(node_id, known if node_id in before.members else unknown)
+                state.send(node_id, for_members if node_id in before.members else for_newcomers)
 
     def process_digest(self, sender: str, digest: int) -> None:
         """Process the digest of another node's view: request the view, unless it is known or requested already."""

@@ -4,6 +4,9 @@
 statements, asks the other observers and the accused node, waits a moment so that several changes go into one view, and
 decides. Any node may be a leader of a view, by its position on a ring. It need not be trusted, because the evidence is
 sent with its decision. Asking the other observers and the accused node serves as an indirect probe.
+
+A *view* is the list of members. A change is a signed *statement*: ``Alive`` (a node joins or changes), ``Left``, or an
+``Accusation`` by one of the *observers* that watch a member. ``view.py`` explains small and wide views.
 """
 
 from __future__ import annotations
@@ -37,12 +40,14 @@ class Suspect(Struct):
     opened_at: float
     # The accusations are indexed by accuser, so that each accuser counts once.
     accusations: dict[str, Accusation] = field(default_factory=dict)
+    # These observers still hear the member.
     heard_by: dict[str, None] = field(default_factory=dict)
+    # The member itself has answered.
     is_refuted: bool = False
 
     def count(self, reason: AccusationReason) -> int:
         """The number of accusations with this reason."""
-        return sum(1 for a in self.accusations.values() if a.reason is reason)
+        return sum(1 for accusation in self.accusations.values() if accusation.reason is reason)
 
     @property
     def is_lossy(self) -> bool:
@@ -69,6 +74,7 @@ SILENT_SHARE: Final = 0.6
 BURST_SIZE: Final = 4
 # A small view collects joins and leaves only briefly, because a short-lived program has to wait for them.
 NEWCOMER_WAIT_S: Final = 0.01
+# At most this many ``Alive`` statements wait at a leader.
 MAX_LIST: Final = 16_384
 # After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
 COOLING: Final = Backoff(5.0, 80.0)
@@ -90,13 +96,18 @@ class ViewLeader:
         """
         self.state = state
         self._can_refute = can_refute
+        # These four hold the changes that wait for a decision, by node name.
         self.alive: dict[str, Alive] = {}
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
         # This maps each refuted (accuser, accused) pair to the end and the length of its ``COOLING`` backoff.
         self._cooling: dict[tuple[str, str], tuple[float, float]] = {}
-        self._rank = self._asked_rank = 0
+        # ``_asked_rank`` is the best rank that a waiting proposal has given this node. ``_rank`` is the one in effect,
+        # which is ``LAST_RANK`` if this node should leave the decision to others.
+        self._asked_rank = 0
+        self._rank = 0
+        # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
         self._first_at = FOREVER
         self._last_join_at = -FOREVER
         self.due = FOREVER
@@ -118,7 +129,7 @@ class ViewLeader:
         # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
         rank = rank if is_member else max(rank, LAST_RANK)
         self._rank = rank if was_empty else min(rank, self._rank)
-        self._plan()
+        self._schedule_decision()
 
     def refute(self, sender: str, refutation: Refutation) -> None:
         """Process a refutation by an observer that hears the accused, or by the accused itself."""
@@ -135,12 +146,11 @@ class ViewLeader:
         elif self.state.is_observer(sender, refutation.node_id):
             accusation = suspect.accusations.get(sender)
             # An observer withdraws only an accusation of the same kind: hearing a node does not disprove its losses.
-            if accusation is None or (accusation.reason is AccusationReason.LOSSY) == (
-                refutation.reason is AccusationReason.LOSSY
-            ):
+            refutes_losses = refutation.reason is AccusationReason.LOSSY
+            if accusation is None or (accusation.reason is AccusationReason.LOSSY) == refutes_losses:
                 suspect.accusations.pop(sender, None)
                 suspect.heard_by[sender] = None
-        self._plan()
+        self._schedule_decision()
 
     def view_changed(self) -> None:
         """Continue after a change of the view: keep unfinished work, as far as this node is still a leader.
@@ -152,12 +162,14 @@ class ViewLeader:
         self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
         is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
-        self.suspects = {node_id: each for node_id, each in self.suspects.items() if is_leader and self._is_open(each)}
+        self.suspects = {
+            node_id: suspect for node_id, suspect in self.suspects.items() if is_leader and self._is_open(suspect)
+        }
         is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
         has_work = bool(self.suspects or self.left) or state.view.is_small_mesh
         self._rank = self._asked_rank if is_registrar or (is_leader and has_work) else LAST_RANK
         self._first_at = state.now if self.alive or self.left else FOREVER
-        self._plan()
+        self._schedule_decision()
 
     def restart(self) -> None:
         """Forget accusations after this process did not run for a while: they may be outdated.
@@ -171,7 +183,7 @@ class ViewLeader:
         self.conflicts.clear()
         if not self.alive and not self.left:
             self._first_at = FOREVER
-        self._plan()
+        self._schedule_decision()
 
     def _is_open(self, suspect: Suspect) -> bool:
         alive = suspect.alive
@@ -185,7 +197,7 @@ class ViewLeader:
         if end is not None and not outlives(alive, end):
             if sender != state.own.node_id:
                 # The sender does not know that the proposed node has gone, so send it the departure.
-                state.send(sender, ViewUpdate(0, 0, (), (end,)))
+                state.send(sender, ViewUpdate(base=0, digest=0, gone=(end,)))
             return
         if not state.is_new(alive) or (known is not None and alive.order <= known.order):
             return
@@ -272,7 +284,7 @@ class ViewLeader:
 
     # -- when to decide ------------------------------------------------------------------------------------------------
 
-    def _plan(self) -> None:
+    def _schedule_decision(self) -> None:
         self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
         if self.due < FOREVER:
             self.due += self._rank * self.state.settings.takeover_s
@@ -284,6 +296,7 @@ class ViewLeader:
         settings = self.state.settings
         view = self.state.view
         are_many = len(self.alive) > BURST_SIZE
+        # Leaves and joins are urgent in a small view. Changes of existing members are not.
         is_urgent = view.is_small_mesh and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
@@ -312,7 +325,7 @@ class ViewLeader:
         if suspect.is_refuted:
             return suspect.opened_at
         observers = self.state.asked_observers(suspect.alive.node_id)
-        missing = sum(1 for o in observers if o not in suspect.accusations and o not in suspect.heard_by)
+        missing = sum(1 for name in observers if name not in suspect.accusations and name not in suspect.heard_by)
         if missing:
             return suspect.opened_at + settings.ask_wait_s
         has_ended = suspect.count(AccusationReason.ENDED) >= self.state.quorum(suspect.alive.node_id)
@@ -329,35 +342,47 @@ class ViewLeader:
     def decide(self) -> tuple[list[Alive], list[Departure]]:
         """The changes that are due: statements for the next view, and departures."""
         state = self.state
-        is_lossy_due = self._lossy_due() <= state.now
-        # Each wide view has other leaders, which start their wait again. Waiting there would let a series of joins
-        # postpone a removal for ever. In a small view, every node keeps its suspects.
-        is_silent_due = self.silent_due() <= state.now or not state.view.is_small_mesh
-        decided = {
-            node_id: each
-            for node_id, each in self.suspects.items()
-            if (is_lossy_due if each.is_lossy else is_silent_due)
-        }
+        decided = self._due_suspects()
         dropped: dict[str, Departure] = {
-            node_id: self._removal(each) for node_id, each in decided.items() if self._is_convicted(each)
+            node_id: self._removal(suspect) for node_id, suspect in decided.items() if self._is_convicted(suspect)
         }
         dropped.update({left.node_id: left for left in self.left.values() if self._is_member(left)})
+
+        # A claim to a member's name waits until that member has had time to answer.
         now = state.now
         waiting = {node_id for node_id, conflict in self.conflicts.items() if conflict.until > now}
         put = [
-            a for a in self.alive.values() if state.is_new(a) and a.node_id not in dropped and a.node_id not in waiting
+            alive
+            for alive in self.alive.values()
+            if state.is_new(alive) and alive.node_id not in dropped and alive.node_id not in waiting
         ]
         if put and self._has_changed_alone():
             # The record of this node's earlier statement is gone, and a newcomer would wait for it in vain.
             put.append(state.own)
+
+        # Keep only what is still undecided.
         self._cool_down(decided, dropped)
-        self.alive = {node_id: a for node_id, a in self.alive.items() if node_id in waiting}
-        self.conflicts = {node_id: each for node_id, each in self.conflicts.items() if node_id in waiting}
+        self.alive = {node_id: alive for node_id, alive in self.alive.items() if node_id in waiting}
+        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in waiting}
         self.left.clear()
-        self.suspects = {node_id: each for node_id, each in self.suspects.items() if node_id not in decided}
+        self.suspects = {node_id: suspect for node_id, suspect in self.suspects.items() if node_id not in decided}
         self._first_at = now if self.alive else FOREVER
-        self._plan()
+        self._schedule_decision()
         return put, list(dropped.values())
+
+    def _due_suspects(self) -> dict[str, Suspect]:
+        """Return the suspects about which this leader must decide now."""
+        state = self.state
+        is_lossy_due = self._lossy_due() <= state.now
+        # Each wide view has other leaders, which start their wait again. Waiting there would let a series of joins
+        # postpone a removal for ever. In a small view, every node keeps its suspects.
+        is_silent_due = self.silent_due() <= state.now or not state.view.is_small_mesh
+        due = {}
+        for node_id, suspect in self.suspects.items():
+            is_due = is_lossy_due if suspect.is_lossy else is_silent_due
+            if is_due:
+                due[node_id] = suspect
+        return due
 
     def _has_changed_alone(self) -> bool:
         """Whether this node has a later version than its view shows: it proposes none while it is alone."""
@@ -394,7 +419,8 @@ class ViewLeader:
         now = self.state.now
         for node_id, suspect in decided.items():
             quorum = self.state.quorum(node_id)
-            if node_id in dropped or len(suspect.accusations) >= quorum or not (suspect.heard_by or suspect.is_refuted):
+            was_contradicted = suspect.heard_by or suspect.is_refuted
+            if node_id in dropped or len(suspect.accusations) >= quorum or not was_contradicted:
                 continue
             for accuser in suspect.accusations:
                 _, last_s = self._cooling.get((accuser, node_id), (0.0, 0.0))
@@ -408,6 +434,7 @@ class ViewLeader:
 MAX_ATTEMPTS: Final = 1000
 MAX_OPEN: Final = 16_384
 
+# A proposal is identified by its kind, "alive" or "accusation", and by the node that it is about.
 _Key = tuple[str, str]
 
 
