@@ -296,14 +296,22 @@ class _HeldWork(NamedTuple):
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     """The state machine of one server of the pair.
 
-    Fencing tokens derive from the Unix time ``started_at_ms``, so they increase across restarts.
+    A server starts as WAITING. The two exchange a ``ServerStatus`` as their heartbeat, and agree that one becomes
+    ACTIVE and the other PASSIVE. A server whose peer is silent becomes active when a client's request arrives.
 
-    Set ``holds_data`` if the active server has data that its peer may lack, as in the Clone pattern. The server then
-    reclaims the active role after its process was suspended, unless the peer has taken over. If both servers were
-    suspended, the one that was active last gets the role.
+    Each state change takes a new *status number*, which is even on the primary and odd on the backup. The number with
+    which a server becomes active is its fencing token. Numbers derive from the Unix time ``started_at_ms``, so they
+    increase across restarts.
 
-    A server with unanswered requests reclaims the role too, because a slow handler looks like a suspension. It holds
-    its requests and replies meanwhile, and drops them if the peer has taken over.
+    An active server that has sent no heartbeat for too long was *suspended*, and its peer may have taken over. It steps
+    down to WAITING, but *claims* the role back in two cases:
+
+    - It has unanswered requests, since a slow handler looks like a suspension. It holds its requests and replies
+      meanwhile, and drops them if the peer has taken over.
+    - ``holds_data`` is set, which means that it has data that its peer may lack, as in the Clone pattern.
+
+    A claim succeeds unless the peer has taken over. If both servers claim the role, the one that was active last gets
+    it.
     """
 
     def __init__(
@@ -326,20 +334,22 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._max_unanswered = waiting
         self._unanswered = 0
         self._started_at = self.peer_heard_at = self._status_sent_at = 0.0
+        # This is true from a suspension until the connection to the peer has been replaced.
         self._was_suspended = False
         self._reconnected_at = 0.0
+        # These are this server's current status number, and the last one that it has received from its peer.
         self._number = 0
         self._peer_number = 0
         self._has_reported_conflict = False
         self._holds_data = holds_data
-        self._claims = False
+        self._is_claiming = False
         self._last_peer_claim = b""
         self._held: _HeldWork | None = None
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Announce this server, and give the peer ``silence_s`` to report that it is already active."""
         self.state = STATES.first
-        self._claims = False
+        self._is_claiming = False
         self._drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
@@ -384,7 +394,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._change_state(now, BinaryStarEvent.REQUEST)
 
     def is_valid(self, request: BinaryStarRequest) -> bool:
-        """Whether the request's token is still current. Otherwise, the request is held or dropped."""
+        """Check a request's fencing token, and return whether it is still current.
+
+        If it is not, this method disposes of the request: it is held during a claim, and dropped otherwise.
+        """
         if self.state is BinaryStarState.ACTIVE and request.token >= self._number:
             return True
         if self._held is not None and request.token >= self._held.first_token:
@@ -399,7 +412,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         effects = self.check_suspended(now)
         if self._held is not None and request.token >= self._held.first_token:
             # Copy the frames, because the handler may reuse its buffers.
-            self._held.replies.append((request, body if type(body) is ErrorReply else list(map(bytes, body))))
+            held_body = body if type(body) is ErrorReply else list(map(bytes, body))
+            self._held.replies.append((request, held_body))
             return effects
         return self._answer(request, body) if self.is_valid(request) else effects
 
@@ -432,7 +446,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return [*effects, DeliverItem(request)]
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        if len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C":
+        is_claim = len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C"
+        if is_claim:
             self._last_peer_claim = frames[0]
             return []
         status = decode_status(frames)
@@ -441,16 +456,21 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return []
         self.peer_heard_at = now
         self._peer_number = status.number
-        if status.number % 2 == self._number % 2:
+
+        # The parity of a number or token tells whether the primary or the backup has issued it.
+        own_parity = self._number % 2
+        if status.number % 2 == own_parity:
             return self._resolve_same_role(now, status)
-        if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both servers claim the active role. The peer issued the highest token (the primary's are even, the
-            # backup's odd), so the peer was active last and wins. A claim is valid only for the status number that it
-            # names, so taking a new number withdraws this server's claim.
-            self._claims = False
+
+        are_both_claiming = self._is_claiming and self._is_claimed_by(status)
+        if are_both_claiming and max(status.token, self.token) % 2 != own_parity:
+            # The peer issued the highest token, so it was active last, and wins. A claim is valid only for the status
+            # number that it names, so taking a new number withdraws this server's claim.
+            self._is_claiming = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)
             return self._send_status(now)
+
         event = self._event_for(status)
         if status.token > self.token:
             self.token = status.token
@@ -463,17 +483,21 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def _event_for(self, peer: ServerStatus) -> BinaryStarEvent | None:
         """Return the state transition event that the peer's status causes on this server, if any."""
         if peer.state is BinaryStarState.ACTIVE:
-            is_later = self.state is BinaryStarState.ACTIVE and peer.token > self.token
-            return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
+            is_superseded = self.state is BinaryStarState.ACTIVE and peer.token > self.token
+            return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_superseded else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
             # An active server stays active. An inactive server must not take over because of a stale heartbeat. A
             # heartbeat is stale if it does not echo this server's current status number.
             return None
-        if self._claims != self._is_claimed_by(peer):
-            yields = self._claims
+        # Neither server is active. The role goes to the only one that claims it. Otherwise the primary wins between
+        # equal states, and a passive server wins over a waiting one.
+        if self._is_claiming != self._is_claimed_by(peer):
+            gets_role = self._is_claiming
+        elif peer.state is self.state:
+            gets_role = self._is_primary
         else:
-            yields = self._is_primary if peer.state is self.state else self.state is BinaryStarState.PASSIVE
-        return BinaryStarEvent.PEER_YIELDS if yields else None
+            gets_role = self.state is BinaryStarState.PASSIVE
+        return BinaryStarEvent.PEER_YIELDS if gets_role else None
 
     def _is_claimed_by(self, peer: ServerStatus) -> bool:
         return self._last_peer_claim == _CLAIM.pack(b"C", peer.number)
@@ -518,7 +542,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
         self.state = STATES.after(self.state, event)
-        self._claims = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
+        self._is_claiming = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
         self._number = self._next_number(now)
         released = self._release_held(event)
         if self.state is BinaryStarState.ACTIVE:
@@ -549,7 +573,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._status_sent_at = now
         status = ServerStatus(self.state, self.token, self._number, self._peer_number)
         # A claim to the active role is a separate message, because older versions reject a status with extra fields.
-        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._claims else []
+        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._is_claiming else []
         return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
 
     def _next_number(self, now: float) -> int:

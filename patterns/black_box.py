@@ -91,7 +91,9 @@ class BlackBoxMachine(PatternMachine[None]):
         if socket != FEED or not frames:
             return []
         # CRC-32 chooses the same worker in every process and language.
-        return [SendMessage(self._sockets[zlib.crc32(frames[0]) % len(self._sockets)], frames)]
+        topic = frames[0]
+        worker = zlib.crc32(topic) % len(self._sockets)
+        return [SendMessage(self._sockets[worker], frames)]
 
     def count_lost(self, socket: str, messages: int) -> None:
         self.dropped[socket] += messages

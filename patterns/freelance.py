@@ -251,6 +251,8 @@ STATES: Final = StateTable(
 
 
 class _KnownServer:
+    """The client's record of one server."""
+
     def __init__(self, endpoint: str) -> None:
         self.state = STATES.first
         self.connection = ServerConnection(endpoint)
@@ -260,6 +262,8 @@ class _KnownServer:
 
 
 class _OpenRequest(MultiplexedRequest):
+    """An unanswered request, with the servers that it was sent to. Each dict is an ordered set of endpoints."""
+
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
         super().__init__(ticket, frames, tries)
         self.asked: dict[str, None] = {}  # These servers are working on the current attempt.
@@ -315,14 +319,16 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         """Ping all servers."""
         self._ping_at = now + self._pulse.heartbeat_s
         for server in self._servers.values():
-            server.pinged_at = now if server.pinged_at is None else server.pinged_at
+            if server.pinged_at is None:
+                server.pinged_at = now
         return [SendMessage(endpoint, [PING]) for endpoint in self._servers]
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._last_number += 1
+        # The server echoes this correlation id. Its prefix says that this client understands error replies.
         number = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
         request = self._requests[number] = _OpenRequest(ticket, frames, self._tries)
-        return self._try(now, number, request)
+        return self._begin_attempt(now, number, request)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
         for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
@@ -330,6 +336,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return []
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        """Handle a pong or a reply. Either one shows that the server is alive, so waiting requests can be sent."""
         server = self._servers[socket]
         server.pinged_at = None
         is_pong = len(frames) == 1 and frames[0] == PONG
@@ -339,10 +346,12 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             server.silent_since = None
             for number, request in self._requests.items():
                 if socket in request.silent and server.connection.expects_reply(request):
+                    # The server was only busy, and still has this request.
                     request.asked[socket] = None
                 elif not request.asked:
                     effects += self._send(now, number, request)
         elif server.connection.overflow:
+            # The socket's send queue was full, and may have room again.
             for number in server.connection.take_deferred(self._requests):
                 if not self._requests[number].asked:
                     effects += self._send(now, number, self._requests[number])
@@ -356,6 +365,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return []
 
     def _receive_reply(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        """Finish the request that a reply belongs to. An error finishes it only if no other server may succeed."""
         request = self._requests.get(frames[0]) if len(frames) > 1 else None
         if request is None:
             self.refused += 1
@@ -402,20 +412,23 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if now >= self._ping_at:
             for endpoint, server in self._servers.items():
                 if server.pinged_at is not None and now >= server.pinged_at + self._pulse.silence_s:
-                    effects += self._lose(now, endpoint, server)
+                    effects += self._handle_silent_server(now, endpoint, server)
             effects += self.start(now)
         while self._requests:
             number, request = next(iter(self._requests.items()))
             if request.retry_at > now:
                 break
-            effects += self._try(now, number, request) if request.tries_left else [self._give_up(number, request)]
+            if request.tries_left:
+                effects += self._begin_attempt(now, number, request)
+            else:
+                effects += [self._give_up(number, request)]
         return effects
 
     def next_deadline(self) -> float | None:
         first = next(iter(self._requests.values()), None)
         return self._ping_at if first is None else min(self._ping_at, first.retry_at)
 
-    def _lose(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
+    def _handle_silent_server(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
         """Handle a silent server. This repeats at each ping until the server answers or its socket is reopened."""
         server.state = STATES.after(server.state, FreelanceServerEvent.SILENT)
         if server.silent_since is None:
@@ -427,7 +440,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             server.silent_since = None
             effects.append(server.connection.reopen(now, self._requests.values()))
         for number, request in self._requests.items():
-            if endpoint in request.asked or endpoint in request.silent or number in deferred:
+            waits_for_this_server = endpoint in request.asked or endpoint in request.silent or number in deferred
+            if waits_for_this_server:
                 request.asked.pop(endpoint, None)
                 request.silent[endpoint] = None
                 if not request.asked:
@@ -450,12 +464,12 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 return True
         return False
 
-    def _is_working_on(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
+    def _is_busy_with(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
         """Whether a server has the request, and is too busy to answer pings."""
         is_busy = server.pinged_at is not None and now >= server.pinged_at + self._pulse.heartbeat_s
         return is_busy and server.connection.expects_reply(request)
 
-    def _try(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
+    def _begin_attempt(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
         request.asked = {}
@@ -468,17 +482,21 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if request.mismatched:
             present = [endpoint for endpoint in present if endpoint not in request.mismatched]
         untried = [endpoint for endpoint in present if endpoint not in request.tried] if request.tried else present
-        may_send = len(request.transmissions) < self._tries or (request.has_lost_server and untried)
+        can_fail_over = request.has_lost_server and untried
+        may_send = len(request.transmissions) < self._tries or can_fail_over
         if not present or not may_send:
             return []
+
         if not untried:
+            # Every reachable server has been tried, so begin another round.
             request.tried.clear()
         chosen = (untried or present)[: self._at_once]
-        if not untried and all(self._is_working_on(now, self._servers[each], request) for each in chosen):
+        if not untried and all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in chosen):
             # A copy would only run after the original, and delay the next request.
             request.asked = dict.fromkeys(chosen)
             request.tried |= request.asked
             return []
+
         request.has_lost_server = False
         request.transmissions.append(dict.fromkeys(chosen, now))
         request.asked = dict.fromkeys(chosen)
@@ -530,7 +548,9 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
             return []
         self._unanswered += 1
         # Lazy Pirate's envelope ends with an empty frame. From any other client, such a frame is part of the body.
-        end = frames.index(b"", 1) + 1 if protocol is ClientProtocol.LAZY_PIRATE else 2
+        end = 2  # The envelope of Freelance has a routing id and a correlation id.
+        if protocol is ClientProtocol.LAZY_PIRATE:
+            end = frames.index(b"", 1) + 1
         return [DeliverItem(FreelanceRequest(frames[:end], frames[end:]))]
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:

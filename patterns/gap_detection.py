@@ -2,6 +2,14 @@
 
 The publisher numbers the messages of each topic, and keeps the most recent messages. A subscriber requests missing
 messages again, and reports how many cannot be recovered.
+
+The publisher has an XPUB socket, and each subscriber an XSUB, so subscribers can also send queries:
+
+- A subscriber subscribes to its prefixes, and to a private topic for answers. The publisher confirms with HELLO.
+- The subscriber asks for the list of topics, which tells it the sequence number at which each one starts.
+- When it notices a gap, it asks for a *repair*. The publisher resends the messages, or answers that they are GONE.
+
+A *run* is one lifetime of a publisher, from its start to its end. Sequence numbers are valid only within one run.
 """
 
 from __future__ import annotations
@@ -206,17 +214,19 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             raise ConfigurationError("window_bytes has no effect with newest=True, which holds one message per topic")
         self._codec = codec_of(codec, max_frame_bytes)
         self._is_newest = newest
-        kind = NewestSubscriberMachine if newest else NumberedSubscriberMachine
+        machine_class = NewestSubscriberMachine if newest else NumberedSubscriberMachine
         topics = topics_of(prefixes)
         machines: dict[str, NumberedSubscriberMachine] = {}
         configs: dict[str, SocketConfig] = {}
-        for each in endpoints:
-            name = PUBLISHER if len(endpoints) == 1 else each
+        for address in endpoints:
+            name = PUBLISHER if len(endpoints) == 1 else address
             identity = secrets.token_bytes(IDENTITY_BYTES)
-            machines[name] = kind(topics, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes)
+            machines[name] = machine_class(
+                topics, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes
+            )
             configs[name] = SocketConfig(
                 zmq.XSUB,
-                [each],
+                [address],
                 options=options,
                 defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS},
                 max_frame_bytes=max_frame_bytes,
@@ -355,16 +365,21 @@ def decode_header(frame: bytes) -> PublisherHeader | None:
     return PublisherHeader(_KINDS[letter], run, number) if number < HIGHEST else None
 
 
+# These are the two kinds of ``SubscriberQuery``.
+LIST_TOPICS: Final = b"T"
+REPAIR: Final = b"R"
+
+
 class SubscriberQuery(NamedTuple):
     """A subscriber's request to the publisher.
 
-    Kind ``T`` asks for the list of topics that start with ``name``. Kind ``R`` asks the publisher to retransmit
-    messages of the topic ``name``.
+    ``LIST_TOPICS`` asks for the topics that start with ``name``. ``REPAIR`` asks the publisher to retransmit messages
+    of the topic ``name``.
     """
 
     kind: bytes
     identity: bytes
-    # For ``T``, this is an offset in the topic list. For ``R``, it is the first sequence number to retransmit.
+    # This is an offset in the topic list, or the first sequence number to retransmit.
     number: int
     name: bytes
 
@@ -376,7 +391,7 @@ def encode_query(query: SubscriberQuery) -> bytes:
 
 def decode_query(frame: bytes) -> SubscriberQuery | None:
     """Decode a query, or return None if the frame is invalid."""
-    if len(frame) < _QUERY.size or frame[:1] not in (b"T", b"R"):
+    if len(frame) < _QUERY.size or frame[:1] not in (LIST_TOPICS, REPAIR):
         return None
     kind, identity, number = _QUERY.unpack(frame[: _QUERY.size])
     return SubscriberQuery(kind, identity, number, frame[_QUERY.size :]) if number < HIGHEST else None
@@ -479,16 +494,19 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         # because a topic that is missing from that list was created after the subscription.
         self._is_from_first = from_first
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
+        # These topics have a timer pending, and the earliest one is due at ``_topic_deadline``.
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
         # These topics may have stopped requesting lost messages because their buffers are full. ``take`` checks such a
         # topic again when the user reads one of its messages.
-        self._full: dict[bytes, None] = {}
+        self._full_topics: dict[bytes, None] = {}
         # The publisher lists its topics in pages. This maps each prefix to the offset of the next page to request.
         self._next_pages: dict[bytes, int] = {}
         self._topics_received_in_page = 0
-        self._ask_at = math.inf
+        self._repeat_topic_query_at = math.inf
+        # The publisher counts as lost if nothing arrives until this time.
         self._silent_at = 0.0
+        # ``progress`` uses these three times to postpone repeated queries while a large message is arriving.
         self._asked_for_topics_at = -math.inf
         self._asked_for_repair_at = -math.inf
         self._no_repair_before = -math.inf
@@ -517,6 +535,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._receive_any(now, frames)
 
     def _receive_any(self, now: float, frames: Frames) -> SubscriberEffects:
+        """Handle any message that the fast path of ``receive`` has not."""
         header = decode_header(frames[1]) if len(frames) > 1 else None
         if header is None:
             self.refused += 1
@@ -542,7 +561,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return
         self._silent_at = now + self._pulse.silence_s
         soon = now + self._pulse.heartbeat_s
-        self._ask_at = max(self._ask_at, min(soon, self._asked_for_topics_at + MAX_ANSWER_DELAY_S))
+        self._repeat_topic_query_at = max(
+            self._repeat_topic_query_at, min(soon, self._asked_for_topics_at + MAX_ANSWER_DELAY_S)
+        )
         self._no_repair_before = min(soon, self._asked_for_repair_at + MAX_ANSWER_DELAY_S)
 
     def backlog_bytes(self, socket: str) -> float:
@@ -562,24 +583,24 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         """Request missing messages. If the publisher has timed out, subscribe again on a new connection."""
         if now >= self._silent_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
-            self._ask_at = math.inf
+            self._repeat_topic_query_at = math.inf
             # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
             # starting sequence number. Until then, keep the socket if it is still connected.
             return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
-        effects = self._ask_for_topics(now) if now >= self._ask_at else []
+        effects = self._ask_for_topics(now) if now >= self._repeat_topic_query_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
             topics = self._topics_with_deadline
             self._topics_with_deadline = {}
             self._topic_deadline = math.inf
             before = len(effects)
             for topic in topics:
-                effects += self._carry_out(topic, self._topics[topic].handle_timeout(now))
+                effects += self._convert_effects(topic, self._topics[topic].handle_timeout(now))
             if len(effects) > before:
                 self._asked_for_repair_at = now
         return effects
 
     def next_deadline(self) -> float:
-        return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._ask_at)
+        return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._repeat_topic_query_at)
 
     def take(self, item: Published | Missed) -> bool:
         """Free the buffer space of an item that the user has read. Returns True if ``next_deadline`` may be earlier."""
@@ -588,10 +609,11 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return False
         held_bytes = subscriber.held_bytes - _kept_size(item.frames)
         subscriber.held_bytes = held_bytes if held_bytes > 0 else 0
-        if item.topic not in self._full:
+        if item.topic not in self._full_topics:
             return False
-        self._carry_out(item.topic, ())
-        return item.topic not in self._full
+        # There are no effects to convert, but this also updates the topic's deadline and ``_full_topics``.
+        self._convert_effects(item.topic, ())
+        return item.topic not in self._full_topics
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
         """Return ``item`` unchanged. ``NewestSubscriberMachine`` overrides this to return the newest message."""
@@ -626,7 +648,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._run = run
         self._topics = {}
         self._topics_with_deadline = {}
-        self._full = {}
+        self._full_topics = {}
         return lost
 
     def _join(self, now: float, run: int) -> SubscriberEffects:
@@ -639,17 +661,18 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         """Request the next page of the publisher's topic list, or finish joining if the list is complete."""
         self._topics_received_in_page = 0
         self._asked_for_topics_at = now
-        self._ask_at = now + self._pulse.heartbeat_s
-        for prefix, position in self._next_pages.items():
-            return [self._query(b"T", position, prefix)]
-        self._ask_at = math.inf
+        self._repeat_topic_query_at = now + self._pulse.heartbeat_s
+        if self._next_pages:
+            prefix, position = next(iter(self._next_pages.items()))
+            return [self._query(LIST_TOPICS, position, prefix)]
+        self._repeat_topic_query_at = math.inf
         self._is_from_first = True
         self._change_state(NumberedSubscriberEvent.END)
         effects: SubscriberEffects = []
         for topic, subscriber in self._topics.items():
             if subscriber.expected is None:
                 # The topic was created after the publisher sent its list, so read it from the first message.
-                effects += self._carry_out(topic, subscriber.receive_subscribed(now, 1))
+                effects += self._convert_effects(topic, subscriber.receive_subscribed(now, 1))
         return effects
 
     def _end_page(self, now: float, prefix: bytes, next_page: int, frames: Frames) -> SubscriberEffects:
@@ -679,16 +702,16 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES
-            return self._carry_out(topic, subscriber.receive(now, header.number, 1, size, message))
+            return self._convert_effects(topic, subscriber.receive(now, header.number, 1, size, message))
         if header.kind is HeaderKind.GONE:
-            return self._carry_out(topic, subscriber.receive_gone(now, header.number))
+            return self._convert_effects(topic, subscriber.receive_gone(now, header.number))
         effects = []
         if header.kind is HeaderKind.BEGIN:
             effects = subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
         subscriber.receive_position(now, header.number)
-        return self._carry_out(topic, effects)
+        return self._convert_effects(topic, effects)
 
-    def _carry_out(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
+    def _convert_effects(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
         """Convert a ``TopicSubscriber``'s effects to this machine's effects, and record the topic's next deadline."""
         subscriber = self._topics[topic]
         translated = SubscriberEffects()
@@ -699,11 +722,11 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             elif isinstance(effect, Lost):
                 translated.append(DeliverItem(Missed(topic, effect.count)))
             elif isinstance(effect, ReportPosition) and effect.repair:
-                translated.append(self._query(b"R", effect.position, topic))
+                translated.append(self._query(REPAIR, effect.position, topic))
         deadline = subscriber.next_deadline()
-        self._full.pop(topic, None)
+        self._full_topics.pop(topic, None)
         if deadline is None and subscriber.held_bytes:
-            self._full[topic] = None
+            self._full_topics[topic] = None
         elif deadline is not None:
             self._topics_with_deadline[topic] = None
             self._topic_deadline = min(self._topic_deadline, deadline)
@@ -750,7 +773,7 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
         last = self._numbers.get(topic, 0)
         if header.kind is not HeaderKind.MESSAGE:
             is_behind = header.kind is not HeaderKind.GONE and header.number - 1 > last
-            return [self._query(b"R", header.number - 1, topic)] if is_behind else []
+            return [self._query(REPAIR, header.number - 1, topic)] if is_behind else []
         if header.number <= last:
             return []
         self._numbers[topic] = header.number
@@ -765,10 +788,13 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
     def __init__(self, subscribers: Mapping[str, NumberedSubscriberMachine]) -> None:
         self._subscribers = subscribers  # The keys are socket names.
         self._origins: dict[int, NumberedSubscriberMachine] = {}  # Maps each unread item's ``id`` to its subscriber.
-        self.skips_messages = any(each.skips_messages for each in subscribers.values())
+        self.skips_messages = any(subscriber.skips_messages for subscriber in subscribers.values())
 
     def start(self, now: float) -> SubscriberEffects:
-        return [effect for name, each in self._subscribers.items() for effect in self._translate(name, each.start(now))]
+        effects: SubscriberEffects = []
+        for name, subscriber in self._subscribers.items():
+            effects += self._translate(name, subscriber.start(now))
+        return effects
 
     def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
         subscriber = self._subscribers[socket]
@@ -787,11 +813,11 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
         return self._translate(socket, self._subscribers[socket].overflowed(now, PUBLISHER))
 
     def handle_timeout(self, now: float) -> SubscriberEffects:
-        due = [name for name, each in self._subscribers.items() if each.next_deadline() <= now]
+        due = [name for name, subscriber in self._subscribers.items() if subscriber.next_deadline() <= now]
         return [effect for name in due for effect in self._translate(name, self._subscribers[name].handle_timeout(now))]
 
     def next_deadline(self) -> float:
-        return min(each.next_deadline() for each in self._subscribers.values())
+        return min(subscriber.next_deadline() for subscriber in self._subscribers.values())
 
     def take(self, item: Published | Missed) -> bool:
         return self._origins.pop(id(item)).take(item)
@@ -803,6 +829,7 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
         return self._origins.pop(id(item)).abandon(now, item)
 
     def _translate(self, name: str, effects: SubscriberEffects) -> SubscriberEffects:
+        """Redirect a subscriber's effects to its socket ``name``, and remember which items it has delivered."""
         for at, effect in enumerate(effects):
             if isinstance(effect, SendMessage):
                 effects[at] = SendMessage(name, effect.frames)
@@ -868,7 +895,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         # sockets, which never ask.
         self._new_prefixes: Counter[bytes] = Counter()
         self._topics_to_republish: Iterator[bytes] = iter(())
-        self._plain_at = math.inf
+        self._republish_at = math.inf
 
     def start(self, now: float) -> list[Effect[Any]]:
         self._heartbeat_at = now
@@ -889,7 +916,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         self._kept_order.append(entry)
         self._kept_bytes += _kept_size(frames)
         while self._kept_bytes > self._max_kept_bytes:
-            self._kept_bytes -= _kept_size(self._kept_order.popleft().kept.popleft())
+            oldest_topic = self._kept_order.popleft()
+            self._kept_bytes -= _kept_size(oldest_topic.kept.popleft())
         return [SendMessage(SUBSCRIBERS, [topic, _HEADER.pack(_MESSAGE, self._run, number), *frames])]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
@@ -902,14 +930,15 @@ class NumberedPublisherMachine(PatternMachine[Any]):
                 return [self._answer(topic, HeaderKind.HELLO, 0)]
             if self._keeps_last and topic[:1] not in (HEARTBEAT, PRIVATE):
                 self._new_prefixes[topic] += 1
-                self._plain_at = min(self._plain_at, now + PLAIN_AFTER_S)
+                self._republish_at = min(self._republish_at, now + PLAIN_AFTER_S)
             return []
         query = decode_query(message)
         if query is None:
             self.refused += 1
             return []
-        if query.kind == b"R":
+        if query.kind == REPAIR:
             return self._answer_repair(query)
+        # A subscriber that asks for the first page is no plain SUB socket, so nothing is republished for it.
         if not query.number and self._new_prefixes[query.name]:
             self._new_prefixes[query.name] -= 1
         return self._answer_topics(query)
@@ -919,23 +948,20 @@ class NumberedPublisherMachine(PatternMachine[Any]):
 
         These numbers let a subscriber notice that it has missed a topic's last message.
         """
-        effects = self._answer_plain(now) if now >= self._plain_at else []
+        effects = self._republish_last_messages(now) if now >= self._republish_at else []
         if now < self._heartbeat_at:
             return effects
         self._heartbeat_at = now + self._heartbeat_s
         active = self._active
         self._active = {}
         positions = [(topic, entry.next_number) for topic, entry in active.items()]
-        return [
-            *effects,
-            *(
-                SendMessage(SUBSCRIBERS, [topic, encode_header(PublisherHeader(HeaderKind.TAIL, self._run, number))])
-                for topic, number in [(HEARTBEAT, 0), *positions]
-            ),
-        ]
+        for topic, number in [(HEARTBEAT, 0), *positions]:
+            header = PublisherHeader(HeaderKind.TAIL, self._run, number)
+            effects += [SendMessage(SUBSCRIBERS, [topic, encode_header(header)])]
+        return effects
 
     def next_deadline(self) -> float:
-        return min(self._heartbeat_at, self._plain_at)
+        return min(self._heartbeat_at, self._republish_at)
 
     def _answer(self, private: bytes, kind: HeaderKind, number: int, *frames: bytes) -> SendMessage:
         return SendMessage(SUBSCRIBERS, [private, encode_header(PublisherHeader(kind, self._run, number)), *frames])
@@ -956,7 +982,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         next_page = end if end < len(self._topics) else 0
         return [*effects, self._answer(private, HeaderKind.END, next_page, query.name, b"%d" % count)]
 
-    def _answer_plain(self, now: float) -> list[Effect[Any]]:
+    def _republish_last_messages(self, now: float) -> list[Effect[Any]]:
         """Republish the last messages of up to ``PAGE`` topics, for plain SUB sockets that have just subscribed."""
         prefixes = tuple(prefix for prefix, sockets in self._new_prefixes.items() if sockets)
         self._new_prefixes.clear()
@@ -969,7 +995,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
             if entry.last is not None:
                 header = PublisherHeader(HeaderKind.MESSAGE, self._run, entry.next_number - 1)
                 effects.append(SendMessage(SUBSCRIBERS, [topic, encode_header(header), *entry.last]))
-        self._plain_at = now + PAGE_S if len(effects) == PAGE else math.inf
+        self._republish_at = now + PAGE_S if len(effects) == PAGE else math.inf
         return effects
 
     def _answer_repair(self, query: SubscriberQuery) -> list[Effect[Any]]:
@@ -978,14 +1004,18 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         private = PRIVATE + query.identity
         if entry is None:
             return []
-        first = entry.next_number - len(entry.kept)
+        first_kept = entry.next_number - len(entry.kept)
         effects: list[Effect[Any]] = []
-        if query.number < first:
-            begin = first if entry.kept or entry.last is None else first - 1
+        if query.number < first_kept:
+            # Some messages were evicted. With ``keeps_last``, the topic's last message outlives even its eviction.
+            has_only_last = not entry.kept and entry.last is not None
+            begin = first_kept - 1 if has_only_last else first_kept
             effects.append(self._answer(private, HeaderKind.GONE, begin, query.name))
-            if begin < first and entry.last is not None:
+            if begin < first_kept and entry.last is not None:
                 effects.append(self._answer(private, HeaderKind.MESSAGE, begin, query.name, *entry.last))
-        begin = max(query.number, first)
-        for number, frames in enumerate(islice(entry.kept, begin - first, begin - first + PAGE), begin):
+        begin = max(query.number, first_kept)
+        offset = begin - first_kept
+        page = islice(entry.kept, offset, offset + PAGE)
+        for number, frames in enumerate(page, start=begin):
             effects.append(self._answer(private, HeaderKind.MESSAGE, number, query.name, *frames))
         return effects

@@ -3,6 +3,9 @@
 A Stonehouse server admits every client that knows the server's public key. An Ironhouse server admits only clients
 whose public keys it knows. (P. Hintjens, Using ZeroMQ Security, 2013, "The Stonehouse Pattern" and "The Ironhouse
 Pattern".)
+
+A ``Certificate`` is a key pair, and provides the socket options for servers and clients. ``IronhouseDoor`` is the
+authenticator. ZeroMQ asks it about each new connection, through the ZeroMQ Authentication Protocol (ZAP).
 """
 
 from __future__ import annotations
@@ -122,8 +125,12 @@ class Certificate:
         directory = path_of(directory)
         if not directory.is_dir():
             raise KeystoreError(f"{directory} is not a directory of certificates")
-        public = [file for file in sorted(directory.iterdir()) if not file.name.endswith("_secret")]
-        return {_load(file)[0]: file.name.removesuffix(".key") for file in public if _is_certificate(file)}
+        names = {}
+        for file in sorted(directory.iterdir()):
+            if not file.name.endswith("_secret") and _is_certificate(file):
+                public, _ = _load(file)
+                names[public] = file.name.removesuffix(".key")
+        return names
 
     def _server_options(self, domain: bytes) -> dict[int, int | bytes]:
         return {
@@ -273,8 +280,10 @@ class AllowedKeys:
             return None, None
         version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         known = self._files.get(file.name)
-        if known is not None and known[0] == version:
-            return known
+        if known is not None:
+            known_version, _ = known
+            if known_version == version:
+                return known
         if file.name.endswith("_secret") or not file.is_file() or not _is_certificate(file):
             return version, None
         try:
@@ -389,9 +398,8 @@ class AsyncIronhouseDoor(_IronhouseDoor):
 VERSION: Final = b"1.0"
 ACCEPTED = (b"200", b"OK")
 REFUSED = (b"400", b"No access")
-# The frames of a CURVE request are: routing id, delimiter, version, request id, domain, address, identity, mechanism
-# and public key.
-FRAMES: Final = 9
+# A request has this many frames before the credentials: a public key for CURVE, or a user name and password for PLAIN.
+HEADER_FRAMES: Final = 8
 KEY_BYTES: Final = 32
 MAX_REFUSALS: Final = 100
 
@@ -407,28 +415,42 @@ class ZapMachine(PatternMachine[None]):
         self.refusals: deque[RefusedConnection] = deque(maxlen=MAX_REFUSALS)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        if len(frames) < FRAMES - 1 or frames[2] != VERSION:
+        if len(frames) < HEADER_FRAMES:
             return []
-        has_key = len(frames) == FRAMES and frames[7] == b"CURVE" and len(frames[8]) == KEY_BYTES
-        public = z85.encode(frames[8]) if has_key else b""
-        address = frames[5].decode("utf-8", "replace")
+        routing_id, _, version, request_id, domain, raw_address, _identity, mechanism, *credentials = frames
+        if version != VERSION:
+            return []
+        has_key = mechanism == b"CURVE" and len(credentials) == 1 and len(credentials[0]) == KEY_BYTES
+        public = z85.encode(credentials[0]) if has_key else b""
+        address = raw_address.decode("utf-8", "replace")
+
+        # Find the client's name. A client that ends up without one is refused.
         name = self._allowed.get(public)
         if name is not None:
             # An ipc address includes the client's process id. Store "" instead, so that the set does not keep growing.
             host = "" if address.startswith("localhost:") else address
             self.addresses.setdefault(public, set()).add(host)
-        if name is None and has_key and frames[4] == STONEHOUSE:
+        if name is None and has_key and domain == STONEHOUSE:
             name = public.decode()
         if self._decide is not None:
-            login = [frame.decode("utf-8", "replace") for frame in frames[8:10]] if frames[7] == b"PLAIN" else []
-            name = _ask(self._decide, Visitor(name or "", address, public, *(login if len(login) == 2 else ("", ""))))
+            username, password = _plain_login(mechanism, credentials)
+            name = _ask(self._decide, Visitor(name or "", address, public, username, password))
+
         if name is None:
             self.refusals.append(RefusedConnection(address, public))
         else:
             self.accepted += 1
         status, text = REFUSED if name is None else ACCEPTED
         user_id = (name or "").encode()
-        return [SendMessage(ZAP, [frames[0], b"", VERSION, frames[3], status, text, user_id, b""])]
+        return [SendMessage(ZAP, [routing_id, b"", VERSION, request_id, status, text, user_id, b""])]
+
+
+def _plain_login(mechanism: bytes, credentials: Frames) -> tuple[str, str]:
+    """Return the user name and the password of a PLAIN request. Both are empty for any other request."""
+    if mechanism != b"PLAIN" or len(credentials) < 2:
+        return "", ""
+    username, password, *_ = credentials
+    return username.decode("utf-8", "replace"), password.decode("utf-8", "replace")
 
 
 def _ask(decide: Decide, visitor: Visitor) -> str | None:

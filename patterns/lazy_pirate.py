@@ -2,6 +2,9 @@
 
 After each timeout, the client retries on a new connection, until its attempts are used up. The server needs no changes.
 (P. Hintjens, The ZeroMQ Guide, chapter 4, "Client-Side Reliability".)
+
+This module also has the retry bookkeeping for clients with many requests in flight: ``MultiplexedRequest``,
+``ServerConnection`` and ``delayed_requests``. The shared client and Freelance use those.
 """
 
 from __future__ import annotations
@@ -154,7 +157,12 @@ class MultiplexedRequest:
 
 
 class ServerConnection:
-    """Tells a client with concurrent requests which replies it would lose by reopening a socket."""
+    """A client's connection to one server, which several requests share.
+
+    Reopening a socket loses all replies that are still to come on it. This class compares the send times of requests
+    with the lifetime of the connection, to tell which replies those are. It also lists the requests that did not fit
+    into the socket's send queue.
+    """
 
     def __init__(self, socket: str) -> None:
         self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
@@ -169,7 +177,10 @@ class ServerConnection:
 
     def has_sent(self, request: MultiplexedRequest) -> bool:
         """Whether the request was sent since the socket was last opened."""
-        return any(self._socket in each and each[self._socket] >= self._opened_at for each in request.transmissions)
+        return any(
+            self._socket in send_times and send_times[self._socket] >= self._opened_at
+            for send_times in request.transmissions
+        )
 
     def expects_reply(self, request: MultiplexedRequest) -> bool:
         """Whether the request was sent on a connection that still works."""
@@ -177,9 +188,9 @@ class ServerConnection:
 
     def defer(self, number: bytes, request: MultiplexedRequest) -> None:
         """Take back the request's last transmission, because the socket's queue was full."""
-        for transmission in request.transmissions[-1:]:
-            transmission.pop(self._socket, None)
-        request.transmissions = [each for each in request.transmissions if each]
+        if request.transmissions:
+            request.transmissions[-1].pop(self._socket, None)
+        request.transmissions = [send_times for send_times in request.transmissions if send_times]
         self.overflow[number] = None
 
     def take_deferred(self, pending: Container[bytes]) -> list[bytes]:
@@ -197,12 +208,13 @@ class ServerConnection:
             for request in requests:
                 for transmission in filter(self._is_current, request.transmissions):
                     del transmission[self._socket]
-                request.transmissions = [each for each in request.transmissions if each]
+                request.transmissions = [send_times for send_times in request.transmissions if send_times]
         self._opened_at = now
         self.overflow.clear()
         return ReopenSocket(self._socket)
 
     def _is_current(self, transmission: Mapping[str, float]) -> bool:
+        """Whether a transmission used this socket after it was last opened, and after its last lost connection."""
         sent_at = transmission.get(self._socket)
         if sent_at is None:
             return False
@@ -224,13 +236,15 @@ def delayed_requests(
     unassigned_bytes = progress.sent_bytes
     is_behind_upload = False
     for number, request in requests.items():
+        # Attribute the sent bytes to the requests in order, up to the size of each.
         if unassigned_bytes:
             uploaded_bytes = request.uploaded_bytes.get(progress.socket, 0)
             share = min(unassigned_bytes, sum(map(len, request.frames)) - uploaded_bytes)
             request.uploaded_bytes[progress.socket] = uploaded_bytes + share
             unassigned_bytes -= share
             is_behind_upload |= share > 0
-        if is_behind_upload or (progress.received_bytes and request.sent_at >= answered_sent_at):
+        may_be_downloading = progress.received_bytes and request.sent_at >= answered_sent_at
+        if is_behind_upload or may_be_downloading:
             delayed.append(number)
     return delayed
 
@@ -307,7 +321,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._message = (*self._request_envelope(), *frames)
         self._ticket = ticket
         self._tries_left = self._tries
-        return self._try(now)
+        return self._begin_attempt(now)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
         if self.state is LazyPirateState.IDLE or ticket != self._ticket:
@@ -335,7 +349,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._servers = (*self._servers[1:], self._servers[0])
         if self._tries_left:
             self._change_state(LazyPirateEvent.TIMEOUT)
-            return [reopen, *self._try(now)]
+            return [reopen, *self._begin_attempt(now)]
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
         waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: {self.timeout_explanation()}")
@@ -364,7 +378,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._deadline = now + self._timeout_s
         return True
 
-    def _try(self, now: float) -> list[Effect[list[bytes]]]:
+    def _begin_attempt(self, now: float) -> list[Effect[list[bytes]]]:
         self._tries_left -= 1
         self._deadline = now + self._timeout_s
         return [SendMessage(self._servers[0], self._message)]

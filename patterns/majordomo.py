@@ -34,7 +34,7 @@ from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
-from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import NO_TICKET, DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
@@ -174,13 +174,13 @@ class _MajordomoClient(Handle[list[bytes]]):
         _check_version(version)
         self._machine = MajordomoClientMachine(version, timeout_s=timeout_s, tries=tries)
         self._codec = codec_of(codec, max_frame_bytes)
-        self._frames = FrameCodec(max_frame_bytes)
+        self._raw_codec = FrameCodec(max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
     def _codec_for(self, service: bytes) -> FrameCodec:
         """Return the codec for a service. The broker's management services always use raw frames."""
-        return self._frames if service.startswith(MANAGEMENT) else self._codec
+        return self._raw_codec if service.startswith(MANAGEMENT) else self._codec
 
     def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
         if len(parts) == 1:
@@ -246,7 +246,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
                 yield part
         finally:
             if self._driver.is_open:
-                self._driver.act(self._machine.cancel, 0)
+                self._driver.act(self._machine.cancel, NO_TICKET)
             self._requesting_pid = 0
 
 
@@ -273,7 +273,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
         return self._stream(name, codec.encode(frames), codec)
 
     async def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
-        return [part async for part in self._stream(name, frames, self._frames)]
+        return [part async for part in self._stream(name, frames, self._raw_codec)]
 
     async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
         await until_free(lambda: self._requesting_task is asyncio.current_task())
@@ -289,7 +289,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
             finally:
                 self._requesting_task = None
                 if self._driver.is_open:
-                    self._driver.act(self._machine.cancel, 0)
+                    self._driver.act(self._machine.cancel, NO_TICKET)
 
 
 def _check_version(version: int) -> None:
@@ -364,14 +364,17 @@ class MajordomoCodec(WorkerCodec):
         if len(frames) <= size or list(frames[:size]) != self._header:
             return None
         command = self._commands.get(frames[size])
-        rest = frames[size + 1 :]
+        arguments = frames[size + 1 :]
         if command is None:
             return None
         if command in (WorkerCommand.HEARTBEAT, WorkerCommand.DISCONNECT):
-            return None if rest else WorkerMessage(command)
+            return None if arguments else WorkerMessage(command)
         if command is WorkerCommand.READY:
-            return WorkerMessage(command, body=rest) if len(rest) == 1 and rest[0] else None
-        return WorkerMessage(command, rest[:1], rest[2:]) if len(rest) > 2 and not rest[1] else None
+            has_service_name = len(arguments) == 1 and arguments[0]
+            return WorkerMessage(command, body=arguments) if has_service_name else None
+        # A request or a reply has the client's address, an empty delimiter, and the body.
+        has_envelope = len(arguments) > 2 and not arguments[1]
+        return WorkerMessage(command, arguments[:1], arguments[2:]) if has_envelope else None
 
 
 # -- the broker's machine ----------------------------------------------------------------------------------------------
@@ -389,13 +392,16 @@ class _VersionQueueMachine(WorkerQueueMachine):
 
     def receive_from_client(self, now: float, routing_id: bytes, frames: Frames) -> list[Effect[None]]:
         size = len(self._request_header)
-        if list(frames[:size]) != self._request_header or len(frames) < size + 2 or not frames[size]:
+        has_header = list(frames[:size]) == self._request_header
+        # The header must be followed by a non-empty service name, and by at least one frame of the body.
+        is_request = has_header and len(frames) >= size + 2 and frames[size]
+        if not is_request:
             self.refused += 1
             return []
         service = frames[size]
         body = frames[size + 1 :]
         if service.startswith(MANAGEMENT):
-            return [self._answer(routing_id, WorkerCommand.REPLY, service, [self._manage(service, body)])]
+            return [self._answer(routing_id, WorkerCommand.REPLY, service, [self._management_status(service, body)])]
         return self.add_request(now, service, [routing_id], body)
 
     def accepts_service(self, name: bytes) -> bool:
@@ -407,7 +413,7 @@ class _VersionQueueMachine(WorkerQueueMachine):
     def _answer(self, routing_id: bytes, command: WorkerCommand, service: bytes, body: Frames) -> Effect[None]:
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
 
-    def _manage(self, service: bytes, body: Frames) -> bytes:
+    def _management_status(self, service: bytes, body: Frames) -> bytes:
         """Return the 8/MMI status code for a management request. Only ``mmi.service`` is implemented."""
         if service != b"mmi.service":
             return b"501"
@@ -426,6 +432,7 @@ class MajordomoBrokerMachine(QueueMachine):
         self._versions = {version: _VersionQueueMachine(version, pulse, limits) for version in CLIENT_HEADERS}
         # This counts the messages that belong to neither protocol version.
         self._refused = 0
+        # This maps each header frame, such as b"MDPC01", to the method that handles its messages.
         self._receivers: dict[bytes, Callable[[float, bytes, Frames], list[Effect[None]]]] = {}
         for version, queue in self._versions.items():
             self._receivers[CLIENT_HEADERS[version][-1]] = queue.receive_from_client
@@ -435,6 +442,7 @@ class MajordomoBrokerMachine(QueueMachine):
         return [effect for queue in self._versions.values() for effect in queue.start(now)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        # The header follows the routing id. In version 1, an empty frame stands between them.
         header_at = 2 if frames[1:2] == [b""] else 1
         receive = self._receivers.get(frames[header_at]) if len(frames) > header_at else None
         if receive is None:
@@ -463,8 +471,8 @@ class MajordomoBrokerMachine(QueueMachine):
         return self._versions[1].next_deadline()
 
     def statistics(self) -> QueueStatistics:
-        each = [queue.statistics() for queue in self._versions.values()]
-        total = QueueStatistics(*(sum(values) for values in zip(*each, strict=True)))
+        per_version = [queue.statistics() for queue in self._versions.values()]
+        total = QueueStatistics(*(sum(values) for values in zip(*per_version, strict=True)))
         return total._replace(refused=total.refused + self._refused)
 
 
@@ -494,25 +502,31 @@ class MajordomoClientMachine(LazyPirateMachine):
     def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
         self.service = service
-        return self.request(now, 0, body)
+        return self.request(now, NO_TICKET, body)
 
     def timeout_explanation(self) -> str:
         service = self.service.decode(errors="replace")
         return f"there may be no worker for {service!r}; the request may or may not have been processed"
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        # Until a message with a Majordomo header has arrived, the server may belong to another pattern.
         if not self._has_heard_broker:
             self._has_heard_broker = any(header[-1] in frames[:2] for header in CLIENT_HEADERS.values())
             is_plain_reply = not self._has_heard_broker and len(frames) > 1 and not frames[0]
             if is_plain_reply and self.state is LazyPirateState.WAITING:
                 reason = "the server answers like a REP socket, and not like a MajordomoBroker: use LazyPirateClient"
-                return [*self.cancel(now, 0), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
+                return [*self.cancel(now, NO_TICKET), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
+
         header = self._answer_headers.get(WorkerCommand.PARTIAL)
         if header is None or tuple(frames[: len(header) + 1]) != (*header, self.service):
+            # This is no partial reply. If it is the final one, deliver it, followed by the end marker.
             effects = super().receive(now, socket, frames)
             is_result = effects and type(effects[0]) is DeliverItem
             return [*effects, DeliverItem([])] if is_result else effects
-        if len(frames) <= len(header) + 1 or not self.expect_next_part(now):
+
+        has_body = len(frames) > len(header) + 1
+        is_accepted = has_body and self.expect_next_part(now)
+        if not is_accepted:
             self.refused += 1
             return []
         return [DeliverItem(list(frames[len(header) + 1 :]))]
@@ -528,7 +542,7 @@ class MajordomoClientMachine(LazyPirateMachine):
             f"more than {MAX_UNREAD_PARTS_BYTES // 2**20} MiB of the reply were waiting to be read, so parts were "
             "dropped: read the stream faster, or use Transfer, which has flow control"
         )
-        return [*self.cancel(now, 0), ReportError(error)]
+        return [*self.cancel(now, NO_TICKET), ReportError(error)]
 
     def _request_envelope(self) -> tuple[bytes, ...]:
         return (*self._request_header, self.service)

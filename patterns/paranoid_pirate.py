@@ -443,12 +443,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
         message = self._codec.decode(frames)
-        if message is None or self.state not in (WorkerState.IDLE, WorkerState.WORKING):
-            if message is None:
-                self.refused += 1
+        if message is None:
+            self.refused += 1
+            return []
+        if self.state not in (WorkerState.IDLE, WorkerState.WORKING):
             return []
         if message.command is WorkerCommand.DISCONNECT:
-            return self._obey_disconnect(now)
+            return self._receive_disconnect(now)
         self._consecutive_disconnects = 0
         self._lost_at = now + self._pulse.silence_s
         if message.command is WorkerCommand.HEARTBEAT:
@@ -499,9 +500,9 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         """
         if self.state not in (WorkerState.WORKING, WorkerState.ORPHANED):
             return []
-        farewell = self.leave(now)
+        disconnect = self.leave(now)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.FAILED)
-        return [*farewell, ReopenSocket(QUEUE, lingers=bool(farewell))]
+        return [*disconnect, ReopenSocket(QUEUE, lingers=bool(disconnect))]
 
     def resume(self, now: float) -> WorkerEffects:
         """Register with the queue again, if ``abandon`` has disconnected this worker."""
@@ -521,8 +522,8 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return self._reconnect(now, WorkerEvent.RETRY) if now >= self._heartbeat_at else []
         if self.state is WorkerState.IDLE and now >= self._lost_at:
             self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
-            farewell = self.leave(now)
-            return [*farewell, *self._reconnect(now, WorkerEvent.RETRY, lingers=bool(farewell))]
+            disconnect = self.leave(now)
+            return [*disconnect, *self._reconnect(now, WorkerEvent.RETRY, lingers=bool(disconnect))]
         return self._send(now, WorkerMessage(WorkerCommand.HEARTBEAT)) if now >= self._heartbeat_at else []
 
     def next_deadline(self) -> float | None:
@@ -538,7 +539,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._address = request.address
         return [DeliverItem(list(request.body))]
 
-    def _obey_disconnect(self, now: float) -> WorkerEffects:
+    def _receive_disconnect(self, now: float) -> WorkerEffects:
         self._consecutive_disconnects += 1
         if self.state is WorkerState.WORKING:
             self.state = WORKER_STATES.after(self.state, WorkerEvent.DISMISSED)
@@ -616,6 +617,7 @@ class RegisteredWorker:
         # This is the time at which the current request was sent to the worker.
         self.asked_at = 0.0
         self.lost_at = 0.0
+        # The next part of the reply must arrive by this time, even if the worker sends heartbeats.
         self.reply_by = 0.0
         # This becomes true once the worker has sent a heartbeat while handling a request. Many workers cannot do that,
         # so until then, missing heartbeats during a request do not count as a failure.
@@ -719,11 +721,12 @@ class WorkerQueueMachine(QueueMachine):
             self.refused += 1
             return self._remove(now, worker) if worker is not None else []
         if message.command is WorkerCommand.READY:
-            return self._register(now, routing_id, worker, bytes(message.body[0]) if message.body else b"")
+            service_name = bytes(message.body[0]) if message.body else b""
+            return self._register(now, routing_id, worker, service_name)
         if message.command is WorkerCommand.DISCONNECT:
             return self._remove(now, worker) if worker is not None else []
         if worker is None:
-            return self._disconnect(routing_id)
+            return self._reject_worker(routing_id)
         return self.receive_from_registered(now, worker, message)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
@@ -749,7 +752,7 @@ class WorkerQueueMachine(QueueMachine):
         if progress.sent_bytes:
             worker.asked_at = now
         worker.reply_by = now + self._limits.work_s
-        self._expect_sign_of_life(now, worker)
+        self._set_busy_deadline(now, worker)
 
     def start(self, now: float) -> list[Effect[None]]:
         self._heartbeat_at = now + self._pulse.heartbeat_s
@@ -762,7 +765,7 @@ class WorkerQueueMachine(QueueMachine):
         effects: list[Effect[None]] = []
         for worker in list(self._workers.values()):
             if worker.lost_at <= now:
-                effects += [*self._remove(now, worker), *self._dismiss(worker.routing_id)]
+                effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
             else:
                 effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
         for service in list(self._services.values()):
@@ -779,14 +782,15 @@ class WorkerQueueMachine(QueueMachine):
     def _register(
         self, now: float, routing_id: bytes, worker: RegisteredWorker | None, service: bytes
     ) -> list[Effect[None]]:
+        """Handle READY. ``worker`` is the existing record of that routing id, or None for a new worker."""
         effects: list[Effect[None]] = []
         if worker is not None:
             if not self._codec.may_register_again:
-                return [*self._remove(now, worker), *self._disconnect(routing_id)]
+                return [*self._remove(now, worker), *self._reject_worker(routing_id)]
             worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
             effects = self._retry_request(now, worker)
         elif not self.accepts_service(service):
-            return self._disconnect(routing_id)
+            return self._reject_worker(routing_id)
         else:
             worker = self._workers[routing_id] = RegisteredWorker(routing_id, self._service(service))
             worker.service.workers += 1
@@ -796,34 +800,36 @@ class WorkerQueueMachine(QueueMachine):
         self, now: float, worker: RegisteredWorker, message: WorkerMessage
     ) -> list[Effect[None]]:
         if message.command is WorkerCommand.HEARTBEAT:
-            self._hear_heartbeat(now, worker)
+            self._receive_heartbeat(now, worker)
             return []
         request = worker.request
         if request is None or tuple(message.address) != tuple(request.address):
             if request is not None and tuple(message.address) == NOBODY:
+                # The worker's handler has failed, and the worker gives the request back.
                 worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
                 return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
-            return [*self._remove(now, worker), *self._disconnect(worker.routing_id)]
+            # The worker answers a request that it was not given.
+            return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
         if message.command is WorkerCommand.PARTIAL:
             request.is_partly_answered = True
             worker.reply_by = now + self._limits.work_s
-            self._expect_sign_of_life(now, worker)
+            self._set_busy_deadline(now, worker)
             return [self.answer_client(worker.service, request, message)]
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REPLY)
         worker.request = None
         self._replies += 1
         return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
 
-    def _hear_heartbeat(self, now: float, worker: RegisteredWorker) -> None:
+    def _receive_heartbeat(self, now: float, worker: RegisteredWorker) -> None:
         if worker.state is RegisteredWorkerState.IDLE:
             worker.lost_at = now + self._pulse.silence_s
             return
         # Record that this worker can send heartbeats while it is busy. Heartbeats that arrive soon after the request
         # prove nothing: on a slow link, the worker may have sent them before it got the request.
         worker.sends_heartbeats_at_work |= now >= worker.asked_at + self._pulse.silence_s
-        self._expect_sign_of_life(now, worker)
+        self._set_busy_deadline(now, worker)
 
-    def _expect_sign_of_life(self, now: float, worker: RegisteredWorker) -> None:
+    def _set_busy_deadline(self, now: float, worker: RegisteredWorker) -> None:
         """Set the deadline after which a busy worker is considered lost."""
         silent_at = now + self._pulse.silence_s if worker.sends_heartbeats_at_work else worker.reply_by
         worker.lost_at = min(silent_at, worker.reply_by)
@@ -850,7 +856,7 @@ class WorkerQueueMachine(QueueMachine):
         worker.request = request
         worker.asked_at = now
         worker.reply_by = now + self._limits.work_s
-        self._expect_sign_of_life(now, worker)
+        self._set_busy_deadline(now, worker)
         request.tries += 1
         message = WorkerMessage(WorkerCommand.REQUEST, request.address, request.body)
         return SendMessage(WORKERS, [worker.routing_id, *self._codec.encode(message)])
@@ -876,12 +882,12 @@ class WorkerQueueMachine(QueueMachine):
         self._waiting += 1
         return self._dispatch(now, worker.service)
 
-    def _disconnect(self, routing_id: bytes) -> list[Effect[None]]:
+    def _reject_worker(self, routing_id: bytes) -> list[Effect[None]]:
         """Count a protocol violation, and disconnect the worker."""
         self.refused += 1
-        return self._dismiss(routing_id)
+        return self._send_disconnect(routing_id)
 
-    def _dismiss(self, routing_id: bytes) -> list[Effect[None]]:
+    def _send_disconnect(self, routing_id: bytes) -> list[Effect[None]]:
         """Send DISCONNECT to make the worker register again. Does nothing if the protocol lacks that command."""
         frames = self._codec.encode(WorkerMessage(WorkerCommand.DISCONNECT))
         return [SendMessage(WORKERS, [routing_id, *frames])] if frames else []

@@ -54,16 +54,16 @@ class _Watch(ABC):
     def close(self) -> None:
         """Stop watching. The socket stays open."""
 
-    def _too_few(self, there: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
+    def _timeout_error(self, present: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
         fault = f". Last connection error: {self._last_handshake_fault}" if self._last_handshake_fault else ""
-        return RequestTimeout(f"timed out after {timeout_s} s: only {there} of {count} {what}{fault}")
+        return RequestTimeout(f"timed out after {timeout_s} s: only {present} of {count} {what}{fault}")
 
     def _read(self) -> None:
         with contextlib.suppress(zmq.Again):
             while True:
                 self._read_one()
 
-    def _reached(self, counted: Callable[[], int]) -> int:
+    def _read_peak(self, current_count: Callable[[], int]) -> int:
         """Process all pending events, and return the peak number of peers.
 
         Using the peak lets ``wait`` notice a peer that connected and left again between two calls.
@@ -71,24 +71,26 @@ class _Watch(ABC):
         peak = 0
         with contextlib.suppress(zmq.Again):
             while True:
-                before = counted()
+                before = current_count()
                 self._read_one()
-                peak = max(peak, counted()) if counted() > before else peak
-        return max(peak, counted())
+                after = current_count()
+                if after > before:
+                    peak = max(peak, after)
+        return max(peak, current_count())
 
-    def _wait(self, counted: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
+    def _wait(self, current_count: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
         until = _end_of(count, timeout_s)
-        while (there := self._reached(counted)) < count:
+        while (present := self._read_peak(current_count)) < count:
             left_s = until - time.monotonic()
             if left_s <= 0:
-                raise self._too_few(there, count, timeout_s, what)
+                raise self._timeout_error(present, count, timeout_s, what)
             self._source.poll(math.ceil(min(left_s, 3600.0) * 1000))
 
-    async def _wait_async(self, counted: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
+    async def _wait_async(self, current_count: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
         until = _end_of(count, timeout_s)
-        while (there := self._reached(counted)) < count:
+        while (present := self._read_peak(current_count)) < count:
             if time.monotonic() >= until:
-                raise self._too_few(there, count, timeout_s, what)
+                raise self._timeout_error(present, count, timeout_s, what)
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -103,7 +105,7 @@ def _end_of(count: int, timeout_s: float) -> float:
 
 class _ConnectedPeers(_Watch):
     def __init__(self, socket: AnySocket) -> None:
-        self._watched = _plain(socket)
+        self._watched = _blocking_socket(socket)
         address = f"inproc://zmesh-peers-{next(_monitor_ids)}"
         self._watched.monitor(address, EVENTS)
         self._source = zmq.Context(socket.context).socket(zmq.PAIR)
@@ -120,9 +122,9 @@ class _ConnectedPeers(_Watch):
     def count(self) -> int:
         """How many peers are connected now."""
         self._read()
-        return self._counted()
+        return self._current_count()
 
-    def _counted(self) -> int:
+    def _current_count(self) -> int:
         return self._connected
 
     def close(self) -> None:
@@ -140,22 +142,30 @@ class _ConnectedPeers(_Watch):
     def _read_one(self) -> None:
         message = recv_monitor_message(self._source, zmq.NOBLOCK)
         event = message["event"]
+        is_disconnect = event == zmq.Event.DISCONNECTED
+        was_counted = False
+        if is_disconnect:
+            was_counted = self._remove_connection(message["value"])
+
         if event & OPENED:
             self._open.add(message["value"])
             self._unconfirmed.add(message["value"])
         elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
             self._connected = min(self._connected + 1, len(self._open))
             self._last_handshake_fault = ""
-        elif event == zmq.Event.DISCONNECTED and self._remove_connection(message["value"]):
+        elif was_counted:
             self._connected -= 1
             self._failed = 0
-        elif event == zmq.Event.DISCONNECTED and self._failed:
+        elif is_disconnect and self._failed:
+            # The cause of this failure has been recorded already.
             self._failed -= 1
         else:
+            # A handshake has failed, or a connection has closed before its handshake was complete.
             if event & FAILURES:
                 self._failed += 1
             fault = handshake_fault(event, message["value"], has_server_key=self._has_server_key())
             self._last_handshake_fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
+        # With as many successful handshakes as open connections, all of them are confirmed.
         if self._connected == len(self._open):
             self._unconfirmed.clear()
 
@@ -176,7 +186,7 @@ class ConnectedPeers(_ConnectedPeers):
 
         If the number of peers rose to ``count`` since the previous call, this returns even if some have left again.
         """
-        self._wait(self._counted, count, timeout_s, "peers are connected")
+        self._wait(self._current_count, count, timeout_s, "peers are connected")
 
     def __enter__(self) -> Self:
         return self
@@ -194,7 +204,7 @@ class AsyncConnectedPeers(_ConnectedPeers):
 
         If the number of peers rose to ``count`` since the previous call, this returns even if some have left again.
         """
-        await self._wait_async(self._counted, count, timeout_s, "peers are connected")
+        await self._wait_async(self._current_count, count, timeout_s, "peers are connected")
 
     async def __aenter__(self) -> Self:
         return self
@@ -208,7 +218,7 @@ class AsyncConnectedPeers(_ConnectedPeers):
 
 class _Subscriptions(_Watch):
     def __init__(self, publisher: AnySocket) -> None:
-        self._source = _plain(publisher)
+        self._source = _blocking_socket(publisher)
         if publisher.type != zmq.XPUB:
             raise UsageError(
                 "only an XPUB socket can count its subscribers: replace the PUB socket with an XPUB socket"
@@ -221,9 +231,9 @@ class _Subscriptions(_Watch):
         """How many subscriptions there are to the topic, or to a prefix of it."""
         (topic,) = topics_of(topic)
         self._read()
-        return self._counted(topic)
+        return self._current_count(topic)
 
-    def _counted(self, topic: bytes) -> int:
+    def _current_count(self, topic: bytes) -> int:
         return sum(count for prefix, count in self._prefixes.items() if topic.startswith(prefix))
 
     def close(self) -> None:
@@ -231,8 +241,15 @@ class _Subscriptions(_Watch):
 
     def _read_one(self) -> None:
         frames = self._source.recv_multipart(zmq.NOBLOCK)
-        if len(frames) == 1 and frames[0][:1] in (b"\0", b"\1"):
-            self._prefixes[frames[0][1:]] += 1 if frames[0][:1] == b"\1" else -1
+        if len(frames) != 1:
+            return
+        # The first byte is 1 to subscribe or 0 to unsubscribe, and the topic prefix follows.
+        (message,) = frames
+        prefix = message[1:]
+        if message[:1] == b"\1":
+            self._prefixes[prefix] += 1
+        elif message[:1] == b"\0":
+            self._prefixes[prefix] -= 1
 
 
 @exported_from("zmesh.patterns")
@@ -246,7 +263,7 @@ class Subscriptions(_Subscriptions):
     def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""
         (topic,) = topics_of(topic)
-        self._wait(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected")
+        self._wait(lambda: self._current_count(topic), count, timeout_s, f"subscribers of {topic!r} are connected")
 
 
 @exported_from("zmesh.patterns")
@@ -257,11 +274,11 @@ class AsyncSubscriptions(_Subscriptions):
         """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""
         (topic,) = topics_of(topic)
         await self._wait_async(
-            lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected"
+            lambda: self._current_count(topic), count, timeout_s, f"subscribers of {topic!r} are connected"
         )
 
 
-def _plain(socket: object) -> Socket:
+def _blocking_socket(socket: object) -> Socket:
     """Return a blocking wrapper of the same underlying socket."""
     if not isinstance(socket, zmq.Socket):
         raise UsageError(f"{socket!r} is not a socket: pass the result of context.socket(...)")

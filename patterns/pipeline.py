@@ -82,7 +82,7 @@ class _Pipeline(Listener[TaskDone]):
         self._at_once = at_once
         self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
         self._codec = codec_of(codec, max_frame_bytes)
-        self._open: dict[bytes, Task] = {}
+        self._unfinished: dict[bytes, Task] = {}
         config = SocketConfig(
             zmq.ROUTER,
             bind=endpoint,
@@ -93,21 +93,21 @@ class _Pipeline(Listener[TaskDone]):
         )
         self._drive(self._machine, {WORKERS: config}, context)
 
-    def _begin(self) -> None:
-        if self._open:
+    def _check_idle(self) -> None:
+        if self._unfinished:
             raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
-    def _add(self, source: Iterator[Task]) -> bool:
+    def _submit_more(self, source: Iterator[Task]) -> bool:
         """Submit tasks from ``source``, up to the ``at_once`` limit. Returns whether any task is unfinished."""
-        for task in islice(source, self._at_once - len(self._open)):
+        for task in islice(source, self._at_once - len(self._unfinished)):
             frames = self._codec.encode_body(task)
             number = self._machine.next_number()
-            self._open[number] = task
+            self._unfinished[number] = task
             self._driver.act(self._machine.add, number, frames)
-        return bool(self._open)
+        return bool(self._unfinished)
 
     def _finish(self, done: TaskDone, return_exceptions: bool) -> tuple[Task, Body]:
-        task = self._open.pop(done.number)
+        task = self._unfinished.pop(done.number)
         try:
             failure = error_in(done.answer)
             if failure is not None:
@@ -119,8 +119,8 @@ class _Pipeline(Listener[TaskDone]):
             error.add_note(f"the task was {task!r:.200}; pass return_exceptions=True to continue after a failed task")
             raise
 
-    def _end(self) -> None:
-        self._open.clear()
+    def _abandon_unfinished(self) -> None:
+        self._unfinished.clear()
         if self._driver.is_open:
             self._driver.act(self._machine.drop_waiting)
 
@@ -147,17 +147,17 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
             HandlerFailed: A worker's handler raised an exception.
             PeerLost: ``tries`` workers were lost while handling the same task.
         """
-        self._begin()
+        self._check_idle()
         source = iter(tasks)
         try:
-            while self._add(source):
+            while self._submit_more(source):
                 done = self._driver.expect()
                 if done is None:
                     break
-                if done.number in self._open:
+                if done.number in self._unfinished:
                     yield self._finish(done, return_exceptions)
         finally:
-            self._end()
+            self._abandon_unfinished()
 
 
 @exported_from("zmesh.patterns")
@@ -173,16 +173,16 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
 
         A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
         """
-        await until_free(lambda: bool(self._open))
-        self._begin()
+        await until_free(lambda: bool(self._unfinished))
+        self._check_idle()
         source = iter(tasks)
         try:
-            while self._add(source):
+            while self._submit_more(source):
                 done = await self._driver.next()
-                if done.number in self._open:
+                if done.number in self._unfinished:
                     yield self._finish(done, return_exceptions)
         finally:
-            self._end()
+            self._abandon_unfinished()
 
 
 class PipelineMachine(WorkerQueueMachine):
@@ -191,9 +191,11 @@ class PipelineMachine(WorkerQueueMachine):
     def __init__(self, pulse: Pulse | None, limits: Limits) -> None:
         super().__init__(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
         self._number = 0
-        self._first_current = 1
+        # Tasks with lower numbers belong to an earlier call of ``results``, so their failures are not reported.
+        self._first_wanted_number = 1
 
     def next_number(self) -> bytes:
+        """Return a new task id. It serves as the return address, and its prefix asks the worker for error replies."""
         self._number += 1
         return ACCEPTS_ERRORS + self._number.to_bytes(8, "big")
 
@@ -202,7 +204,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def drop_waiting(self, now: float) -> list[Effect[Any]]:
         """Drop the queued tasks, whose results are no longer wanted. Running tasks continue."""
-        self._first_current = self._number + 1
+        self._first_wanted_number = self._number + 1
         self.forget_waiting(b"")
         return []
 
@@ -218,7 +220,8 @@ class PipelineMachine(WorkerQueueMachine):
 
     def give_up(self, request: QueuedRequest) -> list[Effect[Any]]:
         effects = super().give_up(request)
-        if int.from_bytes(request.address[0].removeprefix(ACCEPTS_ERRORS), "big") < self._first_current:
+        task_number = int.from_bytes(request.address[0].removeprefix(ACCEPTS_ERRORS), "big")
+        if task_number < self._first_wanted_number:
             return effects
         lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
         advice = "the task may be crashing the workers: check it before you submit it again"

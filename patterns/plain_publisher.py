@@ -98,6 +98,7 @@ class _PlainPublisher(Listener[None]):
         return self._machine.count(topic)
 
     def _condition(self, topic: bytes | None, count: int) -> Callable[[], bool]:
+        """Check the arguments of ``wait``, and return a function that tells whether the wait is over."""
         if isinstance(cast("object", topic), int | float):
             raise UsageError("the first argument of wait() is a topic: pass a number as count= or timeout_s=")
         check_counts(count=count)

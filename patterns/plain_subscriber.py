@@ -62,7 +62,7 @@ class _PlainSubscriber(Handle[bool]):
         self._config = SocketConfig(
             zmq.SUB, options=options, linger_ms=0, max_frame_bytes=max_frame_bytes, gives_views=self._codec.has_values
         )
-        configs = {each: self._config_for(each) for each in endpoints_of(endpoint)}
+        configs = {address: self._config_for(address) for address in endpoints_of(endpoint)}
         if not configs:
             raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
         self._drive(self._machine, configs, context)
@@ -92,6 +92,7 @@ class _PlainSubscriber(Handle[bool]):
         frames = list(self._machine.take())
         if not frames or not self._codec.has_values:
             return frames
+        # A numpy array takes two frames: a JSON header with its dtype and shape, and then the data.
         is_array = len(frames) > 1 and b'"dtype"' in frames[-2] and b'"shape"' in frames[-2]
         values = self._codec.decode_published(frames[0], frames[-2:] if is_array else frames[-1:])
         return [*frames[:-1], *values] if values else []
@@ -119,6 +120,7 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
         """
         until = self._driver.end_of(timeout_s)
         message: list[Any] = []
+        # The driver returns only a notification. The callback fetches the message while the driver holds its lock.
         while self._driver.next(until - time.monotonic(), lambda _: message.extend(self._take())):
             if message or time.monotonic() >= until:
                 break
@@ -132,8 +134,8 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
     def add_endpoint(self, endpoint: str) -> None:
         """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
         with self._driver.turn():
-            for each in endpoints_of(endpoint):
-                self._driver.add_socket(each, self._config_for(each))
+            for address in endpoints_of(endpoint):
+                self._driver.add_socket(address, self._config_for(address))
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield every message, until ``stop`` is called."""
@@ -148,7 +150,8 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
         """Wait for the next message, and return its frames. If a ``codec`` was given, the last frame is decoded."""
         while True:
             await self._driver.next()
-            if message := self._take():
+            message = self._take()
+            if message:
                 return message
 
     async def subscribe(self, topics: bytes | Sequence[bytes]) -> None:
@@ -157,10 +160,10 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
 
     async def add_endpoint(self, endpoint: str) -> None:
         """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
-        for each in endpoints_of(endpoint):
+        for address in endpoints_of(endpoint):
             # This caches the result of the DNS lookup, which would otherwise block the event loop.
-            await in_thread(prefers_ipv4, each)
-            self._driver.add_socket(each, self._config_for(each))
+            await in_thread(prefers_ipv4, address)
+            self._driver.add_socket(address, self._config_for(address))
 
     def __aiter__(self) -> AsyncPlainSubscriber:
         return self
@@ -178,11 +181,13 @@ class PlainSubscriberMachine(PatternMachine[bool]):
     def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
         self.skips_messages = newest
         self.dropped = 0
+        # The longest prefix comes first, so that a message counts for its most specific subscription.
         self.topics = sorted(topics, key=len, reverse=True)
         self._limit_bytes = limit_bytes
         self._unread: OrderedDict[Hashable, Frames] = OrderedDict()
         self._unread_bytes = 0
         self._numbers = itertools.count()
+        # This counts the notifications that were delivered, and for which ``take`` has not been called yet.
         self._pending_takes = 0
 
     def add_topic(self, topic: bytes) -> None:
@@ -192,7 +197,8 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         if self.skips_messages:
             # Keep one message per socket and subscribed prefix. The whole first frame cannot serve as the key, because
             # many publishers put data or a counter into it.
-            self._unread[socket, next(filter(frames[0].startswith, self.topics), b"")] = frames
+            prefix = next(filter(frames[0].startswith, self.topics), b"")
+            self._unread[socket, prefix] = frames
         else:
             self._unread[next(self._numbers)] = frames
             self._unread_bytes += held_bytes(frames)

@@ -88,7 +88,7 @@ class PublicationProxyMachine(PatternMachine[None]):
         if socket == PUBLISHERS:
             self.published += 1
             return [SendMessage(SUBSCRIBERS, frames)]
-        if frames and frames[0][:1] in (b"\0", b"\1"):
+        if frames and frames[0][:1] in (b"\0", b"\1"):  # The byte 0 unsubscribes, and 1 subscribes.
             self.subscriptions += 1
         return [SendMessage(PUBLISHERS, frames)]
 
@@ -162,6 +162,7 @@ class RequestProxyMachine(PatternMachine[None]):
         self._max_waiting = waiting
         self._waiting_s = waiting_s
         self._waiting: deque[tuple[float, Frames]] = deque()  # Holds (expiry time, request), oldest first.
+        # If the last request could not be sent, ``unsent`` queues it with this expiry time.
         self._last_sent_expires_at = 0.0
         self._try_at: float | None = None
         self._requests = self._answers = self._dropped = 0
@@ -198,7 +199,10 @@ class RequestProxyMachine(PatternMachine[None]):
         The next deadline is set to ``now``, so that the queue keeps draining. If the send fails, ``unsent`` postpones
         that deadline.
         """
-        while self._waiting and self._waiting[0][0] <= now:
+        while self._waiting:
+            expires_at, _ = self._waiting[0]
+            if expires_at > now:
+                break
             self._waiting.popleft()
             self._dropped += 1
         if not self._waiting:

@@ -12,7 +12,6 @@ import os
 import threading
 from collections import OrderedDict
 from concurrent.futures import Future
-from itertools import takewhile
 from typing import Any, Self
 
 from zmesh.base.process.threads import new_runner
@@ -202,6 +201,9 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     A request that times out is sent again. If no message at all has arrived since it was sent, the client reconnects
     and resends all pending requests. No request is sent more than ``tries`` times.
+
+    An *attempt* is one period of ``timeout_s``, and a *transmission* is one send. Their numbers can differ, because a
+    reconnect resends requests in the middle of their attempts.
     """
 
     wants_health = True
@@ -226,7 +228,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self._number = (self._number + 1) % 2**32
         number = self._number.to_bytes(4, "big")
         request = self._requests[number] = MultiplexedRequest(ticket, (number, b"", *frames), self._tries)
-        return self._try(now, number, request)
+        return self._begin_attempt(now, number, request)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
         for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
@@ -235,7 +237,9 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         self._heard_at = now
-        request = self._requests.pop(frames[0], None) if len(frames) > 2 and not frames[1] else None
+        # A reply has the request's number, an empty delimiter, and the body.
+        is_reply = len(frames) > 2 and not frames[1]
+        request = self._requests.pop(frames[0], None) if is_reply else None
         if request is None:
             self.refused += 1
             return []
@@ -263,13 +267,19 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             self._requests.move_to_end(number)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
-        due = list(takewhile(lambda entry: entry[1].retry_at <= now, self._requests.items()))
+        due = []
+        for number, request in self._requests.items():
+            if request.retry_at > now:
+                break
+            due.append((number, request))
+
         effects: list[Effect[list[bytes]]] = []
-        if any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due):
+        was_silent_throughout = any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due)
+        if was_silent_throughout:
             effects = self._handle_silence(now)
         for number, request in due:
             if request.tries_left:
-                effects += self._try(now, number, request)
+                effects += self._begin_attempt(now, number, request)
             else:
                 del self._requests[number]
                 effects.append(self._give_up(request))
@@ -289,8 +299,11 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         if now < self._overdue_at + self._tries * self._timeout_s:
             for request in self._requests.values():
                 has_time = request.tries_left or request.retry_at > now
-                if has_time and len(request.transmissions) >= self._tries and self._connection.expects_reply(request):
+                cannot_be_resent = len(request.transmissions) >= self._tries
+                if has_time and cannot_be_resent and self._connection.expects_reply(request):
                     return []
+
+        # Reconnect, and resend the requests that are not due yet. ``handle_timeout`` deals with the others.
         self._heard_at = now
         effects: list[Effect[list[bytes]]] = [self._connection.reopen(now, self._requests.values())]
         for number, request in self._requests.items():
@@ -299,7 +312,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
                 effects += self._send(now, number, request)
         return effects
 
-    def _try(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
+    def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
         return self._send(now, number, request)

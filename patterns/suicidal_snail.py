@@ -162,12 +162,13 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
                 with self._driver.turn():
                     self._driver.receive_all()
             self._machine.check_alive()
-            began = time.monotonic() if self._codec.has_values else None
+            # Only a codec can reject a message, and so make this loop wait again for the rest of the timeout.
+            began = time.monotonic() if self._codec.has_values else 0.0
             message = self._driver.next(timeout_s)
             if message is None:
                 return None
             frames = self._machine.take(time.monotonic(), message)
-            if began is None:
+            if not self._codec.has_values:
                 return frames
             decoded = self._decode(frames)
             if decoded is not None:

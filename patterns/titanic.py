@@ -3,6 +3,9 @@
 A Titanic server connects to a Majordomo broker in two roles. As a worker, it offers the services ``titanic.request``,
 ``titanic.reply`` and ``titanic.close``. As a client, it forwards each stored request to the service that the request
 names. (rfc.zeromq.org/spec/9, 9/TSP.)
+
+``TitanicMachine`` does no I/O. When it needs the disk, it delivers a ``DiskJob``. The server runs that job on its
+``TitanicStore``, and passes the result back to the machine.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
 from zmesh.patterns.machine.protocol import (
+    NO_TICKET,
     DeliverItem,
     Effect,
     Frames,
@@ -244,7 +248,11 @@ class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
     def run(self, for_s: float | None = None) -> None:
         """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed."""
         until = None if for_s is None else time.monotonic() + for_s
-        while (job := self._driver.next(None if until is None else until - time.monotonic())) is not None:
+        while True:
+            remaining_s = None if until is None else until - time.monotonic()
+            job = self._driver.next(remaining_s)
+            if job is None:
+                return
             # If Ctrl-C interrupts the operation, ``handling`` marks it as failed, so that ``run`` can be called again.
             with self._driver.handling(job):
                 status, frames = self._store.do(job)
@@ -335,10 +343,14 @@ Effects = list[Effect[DiskJob]]
 
 
 class _Caller:
-    """A Majordomo client that forwards stored requests, after checking that their service has workers."""
+    """A Majordomo client that forwards one stored request at a time.
+
+    It asks the broker whether the service has workers, unless that is known. The request is then loaded from the disk
+    and sent, and the answer is saved. ``request_id`` is empty while the caller is idle.
+    """
 
     def __init__(self, work_s: float) -> None:
-        self.client = MajordomoClientMachine(1, timeout_s=work_s, tries=1)
+        self.client = MajordomoClientMachine(version=1, timeout_s=work_s, tries=1)
         self.request_id = b""
         self.service = b""
         self.is_checking = False  # True while the broker is being asked whether the service has workers.
@@ -367,7 +379,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         self._new_id = new_id
         self._retry_s = retry_s
         self._workers = {
-            name: WorkerMachine(MajordomoCodec(1), rng, service=name.encode(), pulse=pulse) for name in SERVICES
+            name: WorkerMachine(MajordomoCodec(version=1), rng, service=name.encode(), pulse=pulse) for name in SERVICES
         }
         self._callers = {f"caller {number}": _Caller(work_s) for number in range(callers)}
         self._parts: dict[str, PatternMachine[list[bytes]]] = {
@@ -395,13 +407,13 @@ class TitanicMachine(PatternMachine[DiskJob]):
 
     def start(self, now: float) -> Effects:
         self._delete_old_at = now
-        effects = [
-            effect for name, part in self._parts.items() for effect in self._translate(now, name, part.start(now))
-        ]
+        effects: Effects = []
+        for name, part in self._parts.items():
+            effects += self._translate(now, name, part.start(now))
         # Requeue the requests that were being forwarded when the server was last closed. Their replies cannot arrive on
         # the new connections.
         for name, caller in self._callers.items():
-            effects += self._translate(now, name, caller.client.cancel(now, 0))
+            effects += self._translate(now, name, caller.client.cancel(now, NO_TICKET))
             self._put_back(caller)
         return [*effects, *self._ask_services(now)]
 
@@ -432,9 +444,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
 
     def leave(self, now: float) -> Effects:
         """Disconnect the three workers from the broker."""
-        return [
-            effect for name, worker in self._workers.items() for effect in self._translate(now, name, worker.leave(now))
-        ]
+        effects: Effects = []
+        for name, worker in self._workers.items():
+            effects += self._translate(now, name, worker.leave(now))
+        return effects
 
     def finish_job(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
         """Handle the result of a storage operation."""
@@ -470,6 +483,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return translated
 
     def _serve(self, now: float, name: str, effect: Any) -> Effects:
+        """Turn a client's request to a ``titanic.*`` service into a disk job, or reject it if it is malformed.
+
+        ``titanic.request`` takes a service name and a body. The other two services take a request id.
+        """
         kind = SERVICES[name]
         body = effect.item
         if kind is JobKind.SAVE_REQUEST and len(body) >= 2 and body[0]:
@@ -482,7 +499,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
         """Assign a waiting request to each idle ``_Caller``, which forwards the request to its service."""
         effects: Effects = []
         for name, caller in self._callers.items():
-            if not caller.request_id and self._choose_request(caller):
+            if caller.request_id:
+                continue
+            has_request = self._choose_request(caller)
+            if has_request:
                 if caller.service in self._available:
                     effects.append(DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name)))
                 else:
@@ -492,8 +512,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return effects
 
     def _choose_request(self, caller: _Caller) -> bool:
+        """Give an idle caller the next request of a service that is not backing off. Returns False if there is none."""
         while not caller.request_id:
-            service = next((each for each in self._waiting if each not in self._retry_at), None)
+            service = next((name for name in self._waiting if name not in self._retry_at), None)
             if service is None:
                 return False
             caller.request_id = self._take_request(service)
@@ -519,11 +540,13 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def _receive_answer(
         self, now: float, name: str, caller: _Caller, effect: DeliverItem[list[bytes]] | ReportError
     ) -> Effects:
+        """Handle a reply or an error that a caller has received, from the broker's check or from the service."""
         if isinstance(effect, ReportError):
             if caller.is_checking or not isinstance(effect.error, HandlerFailed):
                 return self._retry_later(now, caller)
             failure = ErrorReply.of(effect.error.error_type, effect.error.error_text)
             return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, failure, name))]
+        # The reply arrives in parts, and an empty item marks its end.
         if effect.item:
             caller.answer += effect.item
             return []
@@ -533,7 +556,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
             self._available[caller.service] = None
             return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, answer, name))]
         caller.is_checking = False
-        if answer == [b"404"]:
+        if answer == [b"404"]:  # The service has no workers.
             return self._retry_later(now, caller)
         return [DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name))]
 
@@ -556,6 +579,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return self._ask_services(now)
 
     def _put_back(self, caller: _Caller) -> None:
+        """Return the caller's request to the front of its queue, and make the caller idle."""
         if caller.request_id in self._states:
             self._change_state(caller.request_id, StoredRequestEvent.FAIL)
             self._waiting.setdefault(caller.service, deque()).appendleft(caller.request_id)
@@ -568,7 +592,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
             if request_id in self._states:
                 self._change_state(request_id, StoredRequestEvent.CLOSE)
         for service, requests in list(self._waiting.items()):
-            self._waiting[service] = deque(each for each in requests if each in self._states)
+            self._waiting[service] = deque(queued_id for queued_id in requests if queued_id in self._states)
             if not self._waiting[service]:
                 del self._waiting[service]
 
@@ -623,7 +647,8 @@ class TitanicStore:
                 self._file.execute(f"PRAGMA {pragma}")
             self._file.execute(SQLITE_FULL_SYNC)
             room_bytes = path.stat().st_size + shutil.disk_usage(path.parent).free - SPARE_BYTES
-            self._file.execute(f"PRAGMA max_page_count={max(min(max_file_bytes, room_bytes) // PAGE_BYTES, 1)}")
+            max_pages = max(min(max_file_bytes, room_bytes) // PAGE_BYTES, 1)
+            self._file.execute(f"PRAGMA max_page_count={max_pages}")
             self._file.execute(_SCHEMA)
         except sqlite3.Error as error:
             self._file.close()
@@ -671,7 +696,8 @@ class TitanicStore:
         if row[0] is None:
             return PENDING, ()
         answer = tuple(_unpack(row[0]))
-        return OK if error_in(answer) is None else ERROR, answer
+        status = OK if error_in(answer) is None else ERROR
+        return status, answer
 
     def _delete(self, job: DiskJob) -> tuple[bytes, Frames]:
         self._file.execute("DELETE FROM requests WHERE request_id = ?", (job.request_id,))
@@ -695,6 +721,7 @@ class TitanicStore:
 
 
 def _pack(frames: Sequence[bytes]) -> bytes:
+    """Join frames into one blob, each preceded by its length."""
     return b"".join(part for frame in frames for part in (_LENGTH.pack(len(frame)), frame))
 
 

@@ -3,6 +3,10 @@
 The client grants credit, which limits how many chunks and bytes the server may send. After an interruption, the client
 resumes at the first missing chunk. (P. Hintjens, The ZeroMQ Guide, chapter 7, "Transferring Files"; credit as in H. T.
 Kung, T. Blackwell and A. Chapman, Credit-based flow control for ATM networks, 1994.)
+
+A client sends FETCH with its first credit, and then CREDIT as the user reads. The server answers with CHUNK messages,
+and finally END or REFUSED. Each message names the client's *attempt*, so that those of an earlier attempt are ignored.
+``StreamSink`` and ``StreamSource`` keep the accounts of the credit, on the client and on the server.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, c
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import ClientProtocol, reject
 from zmesh.patterns.machine.protocol import (
+    NO_TICKET,
     DeliverItem,
     Effect,
     Frames,
@@ -127,7 +132,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
         finally:
             if self._driver.is_open:
                 self._driver.discard_arrived()
-                self._driver.act(self._machine.cancel, 0)
+                self._driver.act(self._machine.cancel, NO_TICKET)
 
 
 @exported_from("zmesh.patterns")
@@ -149,7 +154,7 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
         finally:
             if self._driver.is_open:
                 self._driver.discard_arrived()
-                self._driver.act(self._machine.cancel, 0)
+                self._driver.act(self._machine.cancel, NO_TICKET)
 
 
 class ChunkRequest(NamedTuple):
@@ -203,7 +208,7 @@ class _TransferServer(Listener[ChunkRequest], DirectServer[ChunkRequest]):
     def _reply(self, request: ChunkRequest, chunk: Any) -> None:
         if chunk is not None:
             # Copy the chunk, because ``read`` may reuse its buffer.
-            (chunk,) = self._codec.encode((chunk,), True)
+            (chunk,) = self._codec.encode((chunk,), copy=True)
         self._driver.act(self._machine.reply, request, chunk)
 
     def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
@@ -381,7 +386,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         self._name = name
         self._first = first
         self._tries_left = self._tries
-        return self._try(now)
+        return self._begin_attempt(now)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[Chunk]]:
         """End the transfer, and tell the server to stop if the transfer is incomplete."""
@@ -394,21 +399,25 @@ class TransferClientMachine(PatternMachine[Chunk]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Chunk]]:
         expected = (self._attempt, self.next_number)
-        is_chunk = len(frames) > 1 and frames[0] == _HEADER.pack(CHUNK, *expected)
-        if is_chunk and self.state is TransferClientState.FETCHING and self._has_room(len(frames[1])):
-            self._change_state(TransferClientEvent.CHUNK)
-            self._tries_left = self._tries
-            self._deadline = None
-            return [DeliverItem(Chunk(frames[1]))]
+        is_next_chunk = len(frames) > 1 and frames[0] == _HEADER.pack(CHUNK, *expected)
+        if is_next_chunk and self.state is TransferClientState.FETCHING:
+            is_within_credit = self._charge_credit(len(frames[1]))
+            if is_within_credit:
+                self._change_state(TransferClientEvent.CHUNK)
+                self._tries_left = self._tries
+                self._deadline = None
+                return [DeliverItem(Chunk(frames[1]))]
+
         message = decode_message(frames)
-        if self.state is TransferClientState.FETCHING and message is not None and message[0][1:] == expected:
-            header, rest = message
-            if header.kind == END:
+        if self.state is TransferClientState.FETCHING and message is not None:
+            header, arguments = message
+            is_expected = (header.attempt, header.number) == expected
+            if is_expected and header.kind == END:
                 self._change_state(TransferClientEvent.END)
                 return [DeliverItem(Chunk(None))]
-            if header.kind == REFUSED and rest:
+            if is_expected and header.kind == REFUSED and arguments:
                 self._change_state(TransferClientEvent.END)
-                return [ReportError(Refused(rest[0].decode("utf-8", "replace")))]
+                return [ReportError(Refused(arguments[0].decode("utf-8", "replace")))]
         self.refused += 1
         return []
 
@@ -439,7 +448,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
             return []
         if self._tries_left:
             self._change_state(TransferClientEvent.TIMEOUT)
-            return [ReopenSocket(SERVER), *self._try(now)]
+            return [ReopenSocket(SERVER), *self._begin_attempt(now)]
         self._change_state(TransferClientEvent.LAST_TIMEOUT)
         waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"chunk {self.next_number} did not arrive after {waited}")
@@ -453,14 +462,15 @@ class TransferClientMachine(PatternMachine[Chunk]):
     def next_number(self) -> int:
         return self._first + self._sink.offset
 
-    def _has_room(self, size: int) -> bool:
+    def _charge_credit(self, size: int) -> bool:
+        """Count a received chunk against the granted credit. Returns False if the server has exceeded it."""
         try:
             self._sink.receive(size)
         except ProtocolViolation:
             return False
         return True
 
-    def _try(self, now: float) -> list[Effect[Chunk]]:
+    def _begin_attempt(self, now: float) -> list[Effect[Chunk]]:
         self._tries_left -= 1
         self._attempt = (self._attempt + 1) % 2**32
         self._deadline = now + self._timeout_s
@@ -511,15 +521,17 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         if message is None:
             self.refused += 1
             return [*reject(CLIENTS, frames, "TransferServer", ClientProtocol.TRANSFER)]
-        header, rest = message
-        if header.kind == FETCH and len(rest) == 2 and header.number < MAX_CHUNKS:
+        header, arguments = message
+        # A FETCH has the name of the data and the first credit. It replaces the client's previous transfer.
+        if header.kind == FETCH and len(arguments) == 2 and header.number < MAX_CHUNKS:
             self._transfers.pop(client, None)
             if len(self._transfers) >= self._max_transfers:
                 self.dropped += 1
                 return []
-            self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, rest[0], header.number))
+            self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, arguments[0], header.number))
+
         transfer = self._transfers.get(client)
-        grant = decode_credit(rest)
+        grant = decode_credit(arguments)
         if transfer is None or transfer.next_chunk.attempt != header.attempt:
             return self._refuse_message()
         if header.kind == STOP:
@@ -582,18 +594,19 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
     def _request_next(self, now: float, transfer: _Transfer) -> list[Effect[ChunkRequest]]:
         client = transfer.next_chunk.client
         transfer.used_at = now
+        # Move the transfer to the end, as the most recently used one.
         self._transfers[client] = self._transfers.pop(client)
         if transfer.is_requested or not transfer.source.may_send:
             return []
         transfer.is_requested = True
         return [DeliverItem(transfer.next_chunk)]
 
-    def _end(self, request: ChunkRequest, kind: bytes, *rest: bytes) -> list[Effect[ChunkRequest]]:
+    def _end(self, request: ChunkRequest, kind: bytes, *arguments: bytes) -> list[Effect[ChunkRequest]]:
         del self._transfers[request.client]
-        return [self._send(request, kind, *rest)]
+        return [self._send(request, kind, *arguments)]
 
-    def _send(self, request: ChunkRequest, kind: bytes, *rest: bytes) -> SendMessage:
-        return SendMessage(CLIENTS, [request.client, _HEADER.pack(kind, request.attempt, request.number), *rest])
+    def _send(self, request: ChunkRequest, kind: bytes, *arguments: bytes) -> SendMessage:
+        return SendMessage(CLIENTS, [request.client, _HEADER.pack(kind, request.attempt, request.number), *arguments])
 
     def _refuse_message(self) -> list[Effect[ChunkRequest]]:
         self.refused += 1

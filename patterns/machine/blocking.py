@@ -1,4 +1,9 @@
-"""``BlockingDriver``: runs a pattern's state machine in a program that has no event loop."""
+"""``BlockingDriver``: runs a pattern's state machine in a program that has no event loop.
+
+Three kinds of threads may want the sockets: one that waits for a message, others that call the same object meanwhile,
+and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``_SocketLock`` lets them take turns. A
+waiting thread holds that lock, so it waits in short slices, and can give way between them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,16 @@ from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
-from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Item, PatternMachine, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import (
+    NO_TICKET,
+    DeliverItem,
+    Effect,
+    Frames,
+    Item,
+    PatternMachine,
+    ReportError,
+    SendMessage,
+)
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
@@ -142,7 +156,7 @@ class _IdleSockets:
 class BlockingDriver(Driver[Item], Generic[Item]):
     """Runs a pattern's state machine on the calling thread, so the protocol advances only during a method call.
 
-    The exception is a two-way machine, which the ``DrainThread`` runs between the calls.
+    The exception is a machine with ``is_two_way``, such as a hub's, which the ``DrainThread`` runs between the calls.
 
     Calls from several threads are serialized. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
 
@@ -158,6 +172,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         owner: str = "a driver",
     ) -> None:
         super().__init__(machine, configs, context, owner)
+        # The results for ``ask`` are stored by ticket. Items and errors without a ticket are queued for ``next``.
         self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
         self.is_stopped = False
@@ -195,7 +210,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         super().forget_after_fork()
         self._abandoned_tickets += self._pending_tickets
         if self._socket_lock.is_held_by_another_thread:
-            self._abandoned_tickets.append(0)
+            self._abandoned_tickets.append(NO_TICKET)
         if self._wakeup is not None:
             self._wakeup.close()
         self._reset()
@@ -222,6 +237,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return self._wakeup.fileno()
 
     def _update_wakeup(self) -> None:
+        """Make the descriptor of ``fileno`` readable if there is work now, or else as soon as there is some."""
         if self._wakeup is None:
             return
         if self.is_stopped:
@@ -263,7 +279,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         try:
             if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
                 self.catch_up()
-            if frames := accept(peer, body):
+            frames = accept(peer, body)
+            if frames:
                 try:
                     self._sockets[socket].send(frames)
                 except zmq.ZMQError:
@@ -293,12 +310,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                         raise UsageError(CLOSED)
                     self._wait(math.inf)
             except BaseException:
-                if self._outcomes.pop(ticket, None) is None and self.is_open:
+                has_finished = self._outcomes.pop(ticket, None) is not None
+                if not has_finished and self.is_open:
                     self.perform(self._machine.cancel(self._now(), ticket))
                 raise
             finally:
                 self._pending_tickets.pop(ticket, None)
-            return _item_of(self._outcomes.pop(ticket))
+            return _item_or_raise(self._outcomes.pop(ticket))
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
         """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
@@ -306,8 +324,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
         """
         lock = self._socket_lock
-        is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if is_current and self._sockets and not self.is_stopped and lock.try_acquire():
+        has_recent_item = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
+        can_use_fast_path = has_recent_item and self._sockets and not self.is_stopped
+        has_lock = can_use_fast_path and lock.try_acquire()
+        if has_lock:
             try:
                 # Fast path: return an item that has already been received, which is the usual case under load.
                 if self._arrived:
@@ -405,7 +425,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 else:
                     self._process_all()
                 if self._arrived and isinstance(self._arrived[0], ReportError):
-                    _item_of(self._arrived.popleft())
+                    _item_or_raise(self._arrived.popleft())
                 if self._now() >= until:
                     return
                 self._socket_lock.give_way()
@@ -476,7 +496,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             socket.setsockopt(zmq.RCVTIMEO, wait_ms)
             self._receive_timeout = (socket, wait_ms)
         source = self._sockets[name]
-        message = self._receive(source, 0)
+        message = self._receive(source, flags=0)
         if self._machine.read_ahead == 1:
             return
         for _ in range(1, self._machine.read_ahead):
@@ -520,13 +540,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._poller.unregister(socket)
 
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
-        if outcome.ticket:
+        if outcome.ticket != NO_TICKET:
             self._outcomes[outcome.ticket] = outcome
         else:
             self._arrived.append(outcome)
 
 
-def _item_of(outcome: DeliverItem[Item] | ReportError) -> Item:
+def _item_or_raise(outcome: DeliverItem[Item] | ReportError) -> Item:
     if isinstance(outcome, ReportError):
         raise outcome.error
     return outcome.item

@@ -55,9 +55,10 @@ class FrameCodec:
         With ``copy``, writable buffers are copied, so the caller may change them afterwards.
         """
         limit_bytes = self.limit_bytes
+        # Usually all arguments are valid ``bytes``, and are returned as they are.
         for frame in arguments:
             if type(frame) is not bytes or len(frame) > limit_bytes:
-                return [as_frame(each, limit_bytes, copy) for each in arguments]
+                return [as_frame(argument, limit_bytes, copy) for argument in arguments]
         if not arguments:
             raise UsageError("a message must have at least one frame: pass b'' for an empty one")
         return arguments
@@ -168,7 +169,8 @@ class ValueCodec(FrameCodec):
         """
         if self._kind is Any:
             return array
-        if array.ndim and (get_origin(self._kind) or self._kind) is type(array):
+        expects_array = array.ndim > 0 and (get_origin(self._kind) or self._kind) is type(array)
+        if expects_array:
             with suppress(self._encoding.Mismatch):
                 if self._reader.read(self._encoding.write(array[:0])).dtype == array.dtype:
                     return array
@@ -205,6 +207,8 @@ def codec_of(given: object, max_frame_bytes: int) -> FrameCodec:
         return ValueCodec(max_frame_bytes, given.kind, as_json=True)
     if given is Json or (isinstance(given, str) and given in ("json", "msgpack")):
         return ValueCodec(max_frame_bytes, Any, as_json=given != "msgpack")
-    if not isinstance(given, type) and type(given).__module__ not in ("types", "typing", "typing_extensions"):
+    # Annotations such as ``list[int]`` and ``int | None`` are no classes, but instances from these modules.
+    is_annotation = isinstance(given, type) or type(given).__module__ in ("types", "typing", "typing_extensions")
+    if not is_annotation:
         raise ConfigurationError(f"codec={given!r} must be 'json', 'msgpack', a type such as Order, or Json(Order)")
     return ValueCodec(max_frame_bytes, given, as_json=False)

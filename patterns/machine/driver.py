@@ -57,6 +57,11 @@ CLOSED: Final = "this client or server was closed while the call was in progress
 class Driver(ABC, Generic[Item]):
     """Runs a pattern's state machine on ZeroMQ sockets.
 
+    The machine does no I/O. The driver passes it messages, timeouts and the user's calls, and performs the *effects*
+    that it returns: sending a message, reopening a socket, or handing an item or an error to the user. The driver also
+    *samples* its sockets periodically, which checks their connections for faults and for large messages in transit. The
+    subclasses decide how to wait: by blocking, or on an event loop.
+
     ``owner`` is the public class name for error messages. A given ``context`` is never terminated by the driver.
 
     Waiting messages are always received before deadlines are checked. A process that resumes after a suspension
@@ -85,7 +90,7 @@ class Driver(ABC, Generic[Item]):
         # This holds the time and the error text of the last message that was dropped as too large. That message may
         # have been a reply, so the next timeout error mentions it.
         self._last_too_long: tuple[float, str] | None = None
-        self._log_at = -math.inf
+        self._log_oversized_at = -math.inf
         self._log_overflow_at = -math.inf
         self._last_ticket = 0
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
@@ -118,16 +123,16 @@ class Driver(ABC, Generic[Item]):
     @property
     def sockets(self) -> dict[str, Socket]:
         """The open ZeroMQ sockets, by name."""
-        return {name: each.socket for name, each in self._sockets.items()}
+        return {name: pattern_socket.socket for name, pattern_socket in self._sockets.items()}
 
     def endpoint(self, name: str) -> str:
         """Return a bound socket's address, including the port that was chosen for ``tcp://...:*``."""
         self._check_open()
         if name not in self._configs:
             raise UsageError(f"unknown socket {name!r}: the sockets are {', '.join(map(repr, self._configs))}")
-        listens = self.sockets[name].getsockopt_string(zmq.LAST_ENDPOINT)
+        address = self.sockets[name].getsockopt_string(zmq.LAST_ENDPOINT)
         # A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
-        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(listens))
+        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(address))
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
@@ -139,24 +144,26 @@ class Driver(ABC, Generic[Item]):
     def perform(self, effects: Iterable[Effect[Item]]) -> None:
         """Perform effects in order. Failed sends are reported to the machine, which may return further effects."""
         while True:
-            more: list[Effect[Item]] = []
+            follow_ups: list[Effect[Item]] = []
             for effect in effects:
                 if type(effect) is SendMessage:
-                    if not self._send(effect):
-                        more += self._machine.unsent(self._now(), effect.socket, effect.frames)
+                    is_sent = self._send(effect)
+                    if not is_sent:
+                        follow_ups += self._machine.unsent(self._now(), effect.socket, effect.frames)
                 elif type(effect) is DeliverItem:
                     self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
                     if effect.unless_connected and self._sockets[effect.socket].is_connected():
                         continue
-                    self._close_socket(effect.socket, None if effect.lingers else 0)
+                    linger_ms = None if effect.lingers else 0  # None keeps the configured time.
+                    self._close_socket(effect.socket, linger_ms)
                     self._open_socket(effect.socket)
                 elif isinstance(effect, ReportError):
                     self._add_faults(effect.error)
                     self._hand_over(effect)
-            if not more:
+            if not follow_ups:
                 return
-            effects = more
+            effects = follow_ups
 
     def receive_all(self) -> None:
         """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
@@ -197,9 +204,9 @@ class Driver(ABC, Generic[Item]):
     def subscribe(self, topic: bytes) -> None:
         """Subscribe every socket, also when it is reopened. Callers of a blocking driver must hold its ``turn``."""
         self._check_open()
-        for each in self._sockets.values():
-            each.subscribe(topic)
-        self._configs = {name: each.config for name, each in self._sockets.items()}
+        for pattern_socket in self._sockets.values():
+            pattern_socket.subscribe(topic)
+        self._configs = {name: pattern_socket.config for name, pattern_socket in self._sockets.items()}
 
     @contextmanager
     def handling(self, item: Item, routing_id: bytes = b"") -> Iterator[None]:
@@ -326,6 +333,7 @@ class Driver(ABC, Generic[Item]):
             context.term()
 
     def _send(self, effect: SendMessage) -> bool:
+        """Send a message, and return whether ZeroMQ or the send buffer has accepted it."""
         try:
             self._sockets[effect.socket].send(effect.frames)
         except zmq.ZMQError as error:
@@ -333,7 +341,9 @@ class Driver(ABC, Generic[Item]):
                 raise
             if error.errno == zmq.EHOSTUNREACH:
                 self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
-            return error.errno == zmq.EAGAIN and self._sockets[effect.socket].start_buffering(effect.frames)
+                return False
+            # The send queue is full.
+            return self._sockets[effect.socket].start_buffering(effect.frames)
         return True
 
     def _read_all(self, name: str) -> bool:
@@ -371,12 +381,15 @@ class Driver(ABC, Generic[Item]):
             self._report_overflow(source.name, overflow)
             return ()
         if source.wants_next_message:
+            # The message was valid unless the machine counts it as refused.
             refused = self._machine.refused
             effects = self._machine.receive(self._now(), source.name, message)
             source.note_message(is_valid=self._machine.refused == refused)
             self.perform(effects)
-        elif effects := self._machine.receive(self._now(), source.name, message):
-            self.perform(effects)
+        else:
+            effects = self._machine.receive(self._now(), source.name, message)
+            if effects:
+                self.perform(effects)
         return message
 
     def _process_all(self) -> None:
@@ -389,8 +402,8 @@ class Driver(ABC, Generic[Item]):
             self._sample(now)
         if self._is_due(now):
             if self._machine.wants_health:
-                for name, each in self._sockets.items():
-                    self._machine.update_health(name, each.health())
+                for name, pattern_socket in self._sockets.items():
+                    self._machine.update_health(name, pattern_socket.health())
             self.perform(self._machine.handle_timeout(now))
 
     def _is_due(self, now: float) -> bool:
@@ -399,15 +412,15 @@ class Driver(ABC, Generic[Item]):
 
     def _sample(self, now: float) -> None:
         self._sampled_at = now
-        for each in self._sockets.values():
-            for progress in each.sample():
+        for pattern_socket in self._sockets.values():
+            for progress in pattern_socket.sample():
                 self._machine.progress(now, progress)
 
     def _add_faults(self, error: NetworkError) -> None:
         """Add the likely cause to a ``RequestTimeout``: connection faults, or a recently dropped message."""
         if not isinstance(error, RequestTimeout):
             return
-        faults = dict.fromkeys(fault for each in self._sockets.values() for fault in each.faults())
+        faults = dict.fromkeys(fault for pattern_socket in self._sockets.values() for fault in pattern_socket.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
         if self._last_too_long is not None:
@@ -434,12 +447,12 @@ class Driver(ABC, Generic[Item]):
         self._unlogged_oversized += 1
         now = self._now()
         self._last_too_long = (now, str(error))
-        if now < self._log_at:
+        if now < self._log_oversized_at:
             return
         dropped = "a message was" if self._unlogged_oversized == 1 else f"{self._unlogged_oversized} messages were"
         logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
         self._unlogged_oversized = 0
-        self._log_at = now + LOG_AGAIN_S
+        self._log_oversized_at = now + LOG_AGAIN_S
 
     def _new_ticket(self) -> int:
         self._last_ticket += 1
@@ -452,7 +465,8 @@ class Driver(ABC, Generic[Item]):
 
 def close_sockets(sockets: dict[str, PatternSocket]) -> None:
     while sockets:
-        sockets.popitem()[1].close(0)
+        _, socket = sockets.popitem()
+        socket.close(linger_ms=0)
 
 
 def _close_abandoned(owner: str, close: Callable[[], None], context: Context | None) -> None:

@@ -63,7 +63,8 @@ def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
     view = _view_of_array(given) if is_array else _view_of(given)
     if view.nbytes > limit_bytes:
         raise MessageTooLarge(_too_long(view.nbytes, limit_bytes))
-    may_share = (is_array or isinstance(given, memoryview | zmq.Frame)) and (not copy or _is_read_only(given))
+    is_shareable_type = is_array or isinstance(given, memoryview | zmq.Frame)
+    may_share = is_shareable_type and (not copy or _is_read_only(given))
     if may_share and view.nbytes > MAX_COPIED_BYTES and view.c_contiguous:
         return cast("bytes", view.cast("B"))
     return view.tobytes()
@@ -82,7 +83,8 @@ def _view_of(given: Any) -> memoryview:
 def _view_of_array(array: Any) -> memoryview:
     if array.dtype.hasobject or hasattr(array, "mask"):
         raise UsageError("an array of objects or a masked array cannot be a frame: its memory is not all of its data")
-    return memoryview(sys.modules["numpy"].ascontiguousarray(array).reshape(-1).view("u1"))
+    flat = sys.modules["numpy"].ascontiguousarray(array).reshape(-1)
+    return memoryview(flat.view("u1"))
 
 
 def _is_read_only(given: Any) -> bool:
@@ -105,6 +107,8 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
 
 
 # The functions below bypass the Python wrappers of ``zmq.Socket``, which take two thirds of the time of a call.
+# They pass all arguments by position: ``send(data, flags, copy)`` and ``recv(flags, copy)``. With ``copy`` false,
+# ``recv`` returns a ``zmq.Frame``, which tells whether more frames follow.
 
 
 def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
@@ -138,15 +142,16 @@ def receiver_of(
         frame = receive(flags, False)
         data = frame.bytes
         frames = [data]
-        too_long = len(data) if len(data) > longest_frame else 0
+        # This stays 0 unless a frame is too large. Even then all frames are read, to reach the next message.
+        oversized_bytes = len(data) if len(data) > longest_frame else 0
         while frame.more:
             frame = receive(flags, False)
             data = frame.bytes
             if len(data) > longest_frame:
-                too_long = len(data)
+                oversized_bytes = len(data)
             frames.append(data)
-        if too_long:
-            raise MessageTooLarge(_too_long(too_long, longest_frame))
+        if oversized_bytes:
+            raise MessageTooLarge(_too_long(oversized_bytes, longest_frame))
         return frames
 
     def receive_with_view(flags: int) -> list[bytes]:
@@ -195,9 +200,13 @@ def router_receiver_of(
 
 
 def with_routing_id(
-    router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]], seen: dict[bytes, int] | None, *, is_named: bool
+    router: zmq.Socket[bytes],
+    receive_body: Callable[[int], list[bytes]],
+    seen: dict[bytes, int] | None,
+    *,
+    is_named: bool,
 ) -> Callable[[int], list[bytes]]:
-    """The general form of ``router_receiver_of``, which calls ``rest`` for the frames after the routing id.
+    """The general form of ``router_receiver_of``, which calls ``receive_body`` for the frames after the routing id.
 
     With ``is_named``, the routing id carries the sender's authenticated name.
     """
@@ -206,7 +215,7 @@ def with_routing_id(
     def receive_message(flags: int) -> list[bytes]:
         frame = receive(flags, False)
         routing_id = named_routing_id(frame) if is_named else frame.bytes
-        frames = rest(flags)
+        frames = receive_body(flags)
         frames.insert(0, routing_id)
         if seen is not None and routing_id not in seen:
             seen[routing_id] = _descriptor_of(frame)

@@ -42,8 +42,8 @@ class ErrorReply(NamedTuple):
 
     @classmethod
     def of(cls, error_type: str, error_text: str, limit_bytes: float = MAX_ERROR_BYTES) -> ErrorReply:
-        room = int(min(MAX_ERROR_BYTES, limit_bytes))
-        return cls(ERROR_MARKER, *(each.encode(errors="replace")[:room] for each in (error_type, error_text)))
+        max_bytes = int(min(MAX_ERROR_BYTES, limit_bytes))
+        return cls(ERROR_MARKER, *(text.encode(errors="replace")[:max_bytes] for text in (error_type, error_text)))
 
 
 def accepts_errors(address: Frames) -> bool:
@@ -110,6 +110,7 @@ class RequestHandler:
             result = self._handle(request, *arguments)
             return self._codec.encode_body(result)
         except BLOCKING_FAILURES as error:
+            # An async handler ends up here too, because its coroutine cannot be encoded as a reply.
             check_blocking(self._handle, result)
             if self._raise_errors:
                 raise

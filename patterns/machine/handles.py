@@ -1,4 +1,9 @@
-"""The base classes of the patterns' public clients, servers and proxies."""
+"""The base classes of the patterns' public clients, servers and proxies.
+
+A *handle* is the object that a user holds. It wraps a driver, which runs the pattern's state machine. Each pattern has
+a private class with its constructor, such as ``_LazyPirateClient``. Its two public classes combine that class with
+``BlockingHandle`` or ``AsyncHandle``, which choose the driver. The other classes here add a method each.
+"""
 
 from __future__ import annotations
 

@@ -50,7 +50,9 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
     the path holds anything else that must not be deleted.
     """
     path = endpoint.removeprefix(IPC)
-    if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not HAS_UNIX_SOCKETS:
+    # With "*", ZeroMQ chooses a new path. A name that begins with "@" is abstract, and has no file.
+    names_a_file = endpoint.startswith(IPC) and path[:1] not in ("", "*", "@") and "\0" not in path
+    if not names_a_file or not HAS_UNIX_SOCKETS:
         yield
         return
     with _directory_lock(os.path.dirname(path) or "."):
@@ -93,6 +95,7 @@ def _unlock(descriptor: int) -> None:
 
 
 def _has_listener(endpoint: str, path: str) -> bool:
+    """Whether a server listens at ``path``. Raises ``ConfigurationError`` for a file that must not be replaced."""
     try:
         status = os.stat(path)
     except OSError:
@@ -121,6 +124,7 @@ def _has_listener(endpoint: str, path: str) -> bool:
 
 # -- connections of authenticated clients ------------------------------------------------------------------------------
 
+# This maps each socket that authenticates its clients to the endpoints at which it listens.
 _authenticating: Final[weakref.WeakKeyDictionary[zmq.Socket[Any], list[str]]] = weakref.WeakKeyDictionary()
 
 
@@ -158,13 +162,16 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
 
 
 def _is_accepted_at(endpoint: str, own_address: Any) -> bool:
+    """Whether a connection with the local address ``own_address`` belongs to the listener at ``endpoint``."""
     if isinstance(own_address, str | bytes):
         return IPC + os.fsdecode(own_address).replace("\0", "@", 1) == endpoint
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-    return port == str(own_address[1]) and _host(host) in ("0.0.0.0", "::", _host(own_address[0]))
+    own_host, own_port, *_ = own_address
+    return port == str(own_port) and _host(host) in ("0.0.0.0", "::", _host(own_host))
 
 
 def _host(address: str) -> str:
+    """Normalize an IP address: remove brackets, the prefix of an IPv6-mapped address, and the zone."""
     return address.strip("[]").removeprefix("::ffff:").partition("%")[0]
 
 

@@ -46,9 +46,12 @@ def protocol_of(frames: Frames) -> ClientProtocol | None:
 
 
 def _protocol_of_envelope(request: Frames) -> ClientProtocol | None:
+    """Tell Majordomo from Lazy Pirate by the frames that follow the routing id."""
     match request:
+        # Versions 1 and 2 of Majordomo each have two header frames, followed by the service and the body.
         case [b"", b"MDPC01", _, _, *_] | [b"MDPC02", b"\x01", _, _, *_]:
             return ClientProtocol.MAJORDOMO
+        # Lazy Pirate has an optional request number, an empty delimiter, and the body.
         case [b"", _, *_]:
             return ClientProtocol.LAZY_PIRATE
         case [number, b"", _, *_] if len(number) == _REQUEST_NUMBER_BYTES:
@@ -77,6 +80,7 @@ def _error_reply(protocol: ClientProtocol, request: Frames, reason: str) -> Fram
         case ClientProtocol.FREELANCE, [correlation_id, *_]:
             return [correlation_id, *error]
         case ClientProtocol.MAJORDOMO, [b"MDPC02", _, service, *_]:
+            # The command 3 marks a final reply.
             return [b"MDPC02", b"\x03", service, *error]
         case ClientProtocol.MAJORDOMO, [b"", _, service, *_]:
             return [b"", b"MDPC01", service, *error]
@@ -88,4 +92,5 @@ def has_req_envelope(frames: Frames) -> bool:
     """Whether a ROUTER's message is a request in the format of a REQ socket, and not a Majordomo client's."""
     if b"" not in frames[1:-1]:
         return False
+    # A Majordomo request has at least five frames, so a shorter message needs no further check.
     return len(frames) <= 4 or protocol_of(frames) is not ClientProtocol.MAJORDOMO

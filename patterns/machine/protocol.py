@@ -13,6 +13,10 @@ from zmesh.errors import InternalError, NetworkError, check
 # A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
 Frames = Sequence[bytes]
 
+# A *ticket* is the id of a call that waits for its own result. Tickets start at 1. This value stands for the driver's
+# ``next`` method, which returns the items that belong to no such call.
+NO_TICKET: Final = 0
+
 # The type of the values that a machine delivers to its user, such as replies or requests.
 Item = TypeVar("Item")
 
@@ -40,21 +44,21 @@ class ReopenSocket(NamedTuple):
 class DeliverItem(Struct, Generic[Item], frozen=True):
     """An effect that returns ``item`` from the waiting call whose id is ``ticket``.
 
-    With ticket 0, the item is queued for the driver's ``next`` method instead.
+    With ``NO_TICKET``, the item is queued for the driver's ``next`` method instead.
     """
 
     item: Item
-    ticket: int = 0
+    ticket: int = NO_TICKET
 
 
 class ReportError(NamedTuple):
     """An effect that raises ``error`` in the waiting call whose id is ``ticket``.
 
-    With ticket 0, the driver's ``next`` method raises the error instead.
+    With ``NO_TICKET``, the driver's ``next`` method raises the error instead.
     """
 
     error: NetworkError
-    ticket: int = 0
+    ticket: int = NO_TICKET
 
 
 Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
@@ -151,7 +155,7 @@ class PatternMachine(Generic[Item]):
         """Record that a ROUTER socket has no connection with this id. The driver then calls ``unsent``."""
 
     def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
-        """Handle the cancellation of the call whose id is ``ticket``. A call to the driver's ``next`` has the id 0."""
+        """Handle the cancellation of the call whose id is ``ticket``. The driver's ``next`` has ``NO_TICKET``."""
         return ()
 
     def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:

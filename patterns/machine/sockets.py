@@ -109,12 +109,32 @@ class SocketConfig:
     @property
     def longest_frame(self) -> float:
         """The size limit of incoming frames. It is infinite if the user has disabled it or set ``zmq.MAXMSGSIZE``."""
-        is_theirs = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
-        return math.inf if is_theirs else self.max_frame_bytes
+        is_overridden = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
+        return math.inf if is_overridden else self.max_frame_bytes
 
     def open(self, context: Context, prepare: Callable[[Socket], None] = lambda _: None) -> Socket:
         """Create the socket, call ``prepare``, then bind and connect. Raises ``ConfigurationError`` on failure."""
+        options = self._all_options()
+        socket = _new_socket(context, self.kind)
+        try:
+            for option, value in options.items():
+                _set_option(socket, option, value)
+            for topic in topics_of(self.subscriptions):
+                socket.set(zmq.SUBSCRIBE, topic)
+            prepare(socket)
+            for attach, endpoints in ((_bind, self.bind), (_connect, self.connect)):
+                for endpoint in endpoints_of(endpoints):
+                    self._choose_ip_version(socket, endpoint)
+                    attach(socket, endpoint)
+        except BaseException:
+            socket.close(0)
+            raise
+        return socket
+
+    def _all_options(self) -> Options:
+        """Return the options of a new socket: the general defaults, then the pattern's, and then the user's."""
         limit = self.max_frame_bytes
+        # The option is a signed 64-bit integer, and -1 means no limit.
         cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
         if self.kind == zmq.ROUTER:
@@ -130,21 +150,7 @@ class SocketConfig:
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
         if self.accepts_errors:
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
-        socket = _new_socket(context, self.kind)
-        try:
-            for option, value in {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {})}.items():
-                _set_option(socket, option, value)
-            for topic in topics_of(self.subscriptions):
-                socket.set(zmq.SUBSCRIBE, topic)
-            prepare(socket)
-            for attach, endpoints in ((_bind, self.bind), (_connect, self.connect)):
-                for endpoint in endpoints_of(endpoints):
-                    self._choose_ip_version(socket, endpoint)
-                    attach(socket, endpoint)
-        except BaseException:
-            socket.close(0)
-            raise
-        return socket
+        return {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {})}
 
     def reconnect(self, socket: Socket, endpoint: str) -> None:
         """Connect again to an endpoint that ZeroMQ has given up, unless the user's options restrict reconnecting."""
@@ -195,21 +201,25 @@ def prefers_ipv4(endpoint: str) -> bool:
     The caller disables IPv6 for such an endpoint. Otherwise libzmq would prefer the name's IPv6 address, and miss plain
     ZeroMQ peers, which use only IPv4 by default.
     """
-    host = re.fullmatch(r"tcp://(?:.*;)?([^;:]*[^;:\d.*][^;:]*):[^:]+", endpoint)
-    if host is None:
+    # This matches "tcp://[SOURCE;]HOST:PORT" if HOST is a name, and not an IP address or "*".
+    match = re.fullmatch(r"tcp://(?:.*;)?(?P<host>[^;:]*[^;:\d.*][^;:]*):[^:]+", endpoint)
+    if match is None:
         return False
-    if host[1] in [interface for _, interface in if_nameindex()]:
+    host = match["host"]
+    if host in [interface for _, interface in if_nameindex()]:
         return True
     try:
-        return any(family == AF_INET for family, *_ in getaddrinfo(host[1], None))
+        return any(family == AF_INET for family, *_ in getaddrinfo(host, None))
     except (OSError, UnicodeError):
         return False
 
 
 def _bind(socket: Socket, endpoint: str) -> None:
-    tcp = re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})", endpoint)
-    if tcp is not None and int(tcp[2]) <= 65535 and has_hidden_conflict(tcp[1], int(tcp[2])):
-        raise _in_use(endpoint)
+    tcp = re.fullmatch(r"tcp://\[?(?P<host>.*?)\]?:(?P<port>\d{1,5})", endpoint)
+    if tcp is not None:
+        port = int(tcp["port"])
+        if port <= 65535 and has_hidden_conflict(tcp["host"], port):
+            raise _in_use(endpoint)
     with claiming(socket, endpoint):
         _attach(socket.bind, endpoint)
     register_listener(socket)
@@ -224,6 +234,7 @@ def _connect(socket: Socket, endpoint: str) -> None:
 
 
 def _attach(attach: object, endpoint: str) -> None:
+    """Call ``attach``, which is a socket's ``bind`` or ``connect``, and translate its errors for the user."""
     port = re.search(r"^tcp://.*:(\d+)$", endpoint)
     if port is not None and int(port[1]) > 65535:  # libzmq would silently use a different port.
         raise ConfigurationError(f"invalid endpoint {endpoint!r}: the port must be at most 65535")

@@ -31,6 +31,7 @@ class WakeupDescriptor:
         self._user_end, self._thread_end = socket.socketpair()
         self._user_end.setblocking(False)
         self._lock = threading.Lock()
+        # The thread waits for these descriptors, until this deadline.
         self._watched: tuple[tuple[int, ...], float] = _NOTHING
         self._is_set = False
         self._is_closed = False
@@ -75,8 +76,10 @@ class WakeupDescriptor:
             wait_s = min(max(deadline - time.monotonic(), 0.0), MAX_POLL_S)
             # Polling fails if another thread has just closed a socket. The resulting spurious wakeup is harmless.
             with suppress(OSError, zmq.ZMQError):
-                ready = zmq.zmq_poll([(each, POLLIN) for each in (own, *descriptors)], math.ceil(wait_s * 1000))
+                polled = [(descriptor, POLLIN) for descriptor in (own, *descriptors)]
+                ready = zmq.zmq_poll(polled, math.ceil(wait_s * 1000))
                 if own in dict(ready):
+                    # The descriptors or the deadline have changed, or ``close`` was called.
                     self._thread_end.recv(4096)
                     continue
             self.set()

@@ -88,7 +88,8 @@ class Backlog:
         self._entries.append((entry, size))
         self._size_bytes += size
         while self._size_bytes > self._limit_bytes and len(self._entries) > 1:
-            self._size_bytes -= self._entries.popleft()[1]
+            _, dropped_bytes = self._entries.popleft()
+            self._size_bytes -= dropped_bytes
             self._dropped += 1
 
 
@@ -143,8 +144,9 @@ class DrainThread:
         self._running = None
         if running is None:
             return None
-        running[1].set()
-        return running[0]
+        thread, stop = running
+        stop.set()
+        return thread
 
     def _run(self, stop: threading.Event) -> None:
         while not stop.wait(DRAIN_INTERVAL_S):

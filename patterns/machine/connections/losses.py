@@ -19,7 +19,10 @@ LONG_HEADER_BYTES: Final = 9
 
 
 class LossCounter:
-    """Compares the bytes that a socket has queued with the bytes that its peers' hosts have acknowledged.
+    """Counts lost messages by comparing the bytes that a socket has queued with those that TCP has acknowledged.
+
+    The socket's owner reports each message with ``sent``, and each connection with ``accepted`` and ``closed``. A
+    message is forgotten once its bytes are acknowledged. Those that remain after a connection has closed were lost.
 
     The count is exact for one peer at a time. With several, it is an estimate, because ZeroMQ does not reveal which
     peer a message was queued for.
@@ -32,7 +35,8 @@ class LossCounter:
         # These are the sizes of the unacknowledged messages, oldest first, and the acknowledged part of the first.
         self._sizes: deque[int] = deque()
         self._partial_bytes = 0
-        self._has_unsettled_loss = False
+        # This is true from the end of a connection until ``take_lost`` has counted its messages.
+        self._has_closed_connection = False
 
     def accepted(self, descriptor: int) -> None:
         with suppress(OSError):
@@ -44,7 +48,7 @@ class LossCounter:
         if descriptor in self._connections:
             self._connections.pop(descriptor).close()
             del self._acknowledged_bytes[descriptor]
-            self._has_unsettled_loss = True
+            self._has_closed_connection = True
 
     def sent(self, frames: Frames) -> None:
         size_bytes = 0
@@ -57,17 +61,18 @@ class LossCounter:
         """Return the number of messages that were lost since the last call."""
         is_sending = self._read_acknowledgements()
         # Wait until the remaining peers have caught up, so that their queues do not count as lost.
-        if self._connections and (is_sending or not self._has_unsettled_loss):
+        if self._connections and (is_sending or not self._has_closed_connection):
             return 0
-        lost = len(self._sizes) if self._has_unsettled_loss else 0
-        self._has_unsettled_loss = False
+        lost = len(self._sizes) if self._has_closed_connection else 0
+        self._has_closed_connection = False
         self._sizes.clear()
         self._partial_bytes = 0
         return lost
 
     def close(self) -> None:
         while self._connections:
-            self._connections.popitem()[1].close()
+            _, connection = self._connections.popitem()
+            connection.close()
 
     def _read_acknowledgements(self) -> bool:
         """Forget the messages that have arrived. Returns whether any connection has a backlog."""

@@ -1,4 +1,8 @@
-"""Diagnoses connection failures, which ZeroMQ reports only to a socket monitor."""
+"""Diagnoses connection failures, which ZeroMQ reports only to a socket monitor.
+
+``SocketMonitor`` reads a socket's connection events. An ``EndpointStatus`` follows the events of one endpoint, and
+translates a failure into a ``ConnectionFault``, whose text appears in timeout errors and in the log.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ _LOG_AFTER: Final = {
     ConnectionFault.PROTOCOL: 1,
     ConnectionFault.MESSAGES: 3,
 }
+# A successful handshake does not clear these faults, but the next valid message does.
 _OUTLASTS_HANDSHAKE: Final = (ConnectionFault.LOST, ConnectionFault.MESSAGES)
 # ZeroMQ never reconnects after a rejected key or a protocol error. The socket does so itself after this delay.
 RECONNECT_AFTER_S: Final = 1.0
@@ -134,6 +139,7 @@ class EndpointStatus:
                 self._record(ConnectionFault.REFUSED)
             self.reset()
         elif self._phase is not _Phase.FAILED:
+            # Any other event is a disconnect or a failed handshake.
             if self._phase is _Phase.ESTABLISHED:
                 self.ended_at = time.monotonic()
             self._record(self._fault_of(event, value))
@@ -253,8 +259,12 @@ def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatu
     """
     if len(statuses) == 1:
         return statuses[0]
-    matches = [status for status in statuses if status.endpoint == address.replace("[::ffff:", "").replace("]:", ":")]
-    matches = matches or [status for status in statuses if status.endpoint == address]
-    port = address.rpartition(":")[2]
-    matches = matches or [status for status in statuses if status.endpoint.endswith(f":{port}")]
+    # A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
+    unmapped = address.replace("[::ffff:", "").replace("]:", ":")
+    matches = [status for status in statuses if status.endpoint == unmapped]
+    if not matches:
+        matches = [status for status in statuses if status.endpoint == address]
+    if not matches:
+        _, _, port = address.rpartition(":")
+        matches = [status for status in statuses if status.endpoint.endswith(f":{port}")]
     return matches[0] if len(matches) == 1 else None

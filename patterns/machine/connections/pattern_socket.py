@@ -38,9 +38,12 @@ WARNING_INTERVAL_S: Final = 60.0
 class PatternSocket:
     """Wraps a ZeroMQ socket, and tracks its connections, traffic and unread messages.
 
-    The wrapper remembers connection errors even after the socket is reopened.
+    The driver creates one wrapper per socket, and may close and open it many times. Connection errors are remembered
+    throughout. The tracking is done by optional helpers, each of which is None if this kind of socket does not need it.
+    The driver keeps them current by calling ``sample`` periodically.
 
-    ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message.
+    ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message. They normally
+    lead straight to ZeroMQ, and are replaced while messages must be buffered or measured.
     """
 
     socket: Socket
@@ -58,18 +61,25 @@ class PatternSocket:
             EndpointStatus(owner, endpoint, has_server_key=zmq.CURVE_SERVERKEY in options)
             for endpoint in endpoints_of(config.connect)
         ]
+        # The monitor reports when connections open, fail and close.
         self._monitor: SocketMonitor | None = None
+        # The meters notice large messages in transit to and from a ROUTER's peers.
         self._peer_meters: PeerMeters | None = None
         self._has_message_since_sample = False
+        # The backlog holds the messages that arrive between a blocking driver's calls.
         self._backlog: Backlog | None = None
+        # These three watch accepted connections. They find peers with a duplicate routing id, close connections that
+        # take no data, and count the messages that are lost with a connection.
         self._ignored: IgnoredPeers | None = None
         self._stalls: StallDetector | None = None
         self._losses: LossCounter | None = None
+        # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
-        self._warn_at = 0.0
+        self._warn_of_ignored_at = 0.0
         self._warn_of_drops_at = 0.0
         self._owner = owner
-        if config.bind and machine.metered_peers(name) is not None and zmq.PLAIN_SERVER not in options:
+        listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
+        if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
             self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
 
     @property
@@ -83,11 +93,13 @@ class PatternSocket:
         except BaseException:
             self._close_monitor()
             raise
+
         self._send_to_socket = sender_of(self.socket)
         if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
             is_router = self.config.kind == zmq.ROUTER
             self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
         self._choose_sender()
+
         if self._machine.metered_peers(self.name) is not None:
             self._peer_meters = PeerMeters()
         self.receive = self._new_receiver()
@@ -99,6 +111,7 @@ class PatternSocket:
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
 
     def _new_receiver(self) -> Callable[[int], list[bytes]]:
+        """Return the fastest receive function that provides all that this socket needs."""
         config = self.config
         seen = None if self._peer_meters is None else self._peer_meters.seen
         is_named = config.names_callers and config.authenticates
@@ -134,9 +147,11 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             for observer in (self._ignored, self._stalls, self._losses):
-                if observer is not None and event == zmq.Event.ACCEPTED:
+                if observer is None:
+                    continue
+                if event == zmq.Event.ACCEPTED:
                     observer.accepted(value)
-                elif observer is not None and event == zmq.Event.DISCONNECTED:
+                elif event == zmq.Event.DISCONNECTED:
                     observer.closed(value)
             status = status_of(self._statuses, address)
             if status is not None:
@@ -178,6 +193,7 @@ class PatternSocket:
                 yield f"{status.endpoint}: {status.fault.value}"
 
     def _attach_monitor(self, socket: Socket) -> None:
+        """Create the monitor if anything needs it, and the helpers that depend on it, before the socket connects."""
         config = self.config
         listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
         may_stall = listens_on_tcp and config.kind != zmq.SUB and zmq.TCP_MAXRT not in (config.options or {})
@@ -189,6 +205,7 @@ class PatternSocket:
             self._stalls = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
             self._losses = LossCounter() if config.kind == zmq.PUSH else None
         elif may_stall:
+            # Stalls cannot be detected here, so fall back on the kernel's own timeout.
             socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
 
     def _maintain_connections(self) -> None:
@@ -221,8 +238,8 @@ class PatternSocket:
         for routing_id, descriptor in heard.items():
             ignored.heard(descriptor, routing_id)
         now = time.monotonic()
-        if now >= self._warn_at and ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read()):
-            self._warn_at = now + WARNING_INTERVAL_S
+        if now >= self._warn_of_ignored_at and ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read()):
+            self._warn_of_ignored_at = now + WARNING_INTERVAL_S
             logger.warning(
                 "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
             )
@@ -231,10 +248,12 @@ class PatternSocket:
 
     def start_buffering(self, frames: Frames) -> bool:
         """Buffer the first message that ZeroMQ's queue has refused. Returns False if the message is lost."""
-        if self._send_buffer is None or not self._send_buffer.is_empty or not self._send_buffer.add(frames):
+        if self._send_buffer is None or not self._send_buffer.is_empty:
             return False
-        self._choose_sender()
-        return True
+        is_buffered = self._send_buffer.add(frames)
+        if is_buffered:
+            self._choose_sender()
+        return is_buffered
 
     def _flush(self, now: float, buffer: SendBuffer) -> None:
         buffer.flush()
@@ -251,6 +270,7 @@ class PatternSocket:
             self._warn_of_drops_at = now + WARNING_INTERVAL_S
 
     def _choose_sender(self) -> None:
+        """Point ``send`` at the send buffer while that has messages, and otherwise at the socket."""
         if self._send_buffer is not None and not self._send_buffer.is_empty:
             self.send = self._send_buffer.send
         elif self._losses is not None or (self._stalls is not None and self._stalls.wants_messages):
@@ -292,7 +312,10 @@ class PatternSocket:
     def drain(self) -> bool:
         """Move the socket's waiting messages to the backlog, for ``receive``. Return whether the backlog has any."""
         self._maintain_connections()
-        if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
+        if self._backlog is None:
+            return False
+        has_messages = self._backlog.fill(self._receive_from_socket)
+        if not has_messages:
             return False
         self.receive = self._receive_from_backlog
         return True

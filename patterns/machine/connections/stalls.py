@@ -40,6 +40,12 @@ USUAL_PROBE_INTERVAL_S: Final = 120.0
 
 
 class _AcceptedConnection:
+    """The measurements of one TCP connection.
+
+    ``stalled_s`` is how long the peer has accepted none of the pending data, which also happens with a slow reader.
+    ``unanswered_s`` is how long its host has not even answered TCP's probes. Both are 0 on a healthy connection.
+    """
+
     def __init__(self, descriptor: int) -> None:
         self.meter = TrafficMeter(descriptor)
         self.stalled_s = 0.0
@@ -73,6 +79,7 @@ class _AcceptedConnection:
         with suppress(OSError), self.meter.duplicate() as connection:
             host = connection.getpeername()[0].removeprefix("::ffff:")
             port = connection.getsockname()[1]
+            # Lingering for 0 seconds discards the unsent data when the connection closes.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.shutdown(socket.SHUT_RDWR)
             logger.warning("%s was disconnected from port %d, and its queue was dropped: %s", host, port, reason)
@@ -120,10 +127,12 @@ class StallDetector:
         self._check_at = now + CHECK_INTERVAL_S
         for connection in self._connections.values():
             connection.measure(now)
-        self._stalled = [each for each in self._connections.values() if each.stalled_s]
-        has_substitute = self._is_round_robin and any(not each.unanswered_s for each in self._connections.values())
+        self._stalled = [connection for connection in self._connections.values() if connection.stalled_s]
+        # A round-robin socket could give an unreachable peer's share of the work to any peer that answers.
+        has_substitute = self._is_round_robin and any(not other.unanswered_s for other in self._connections.values())
         for descriptor, connection in self._connections.items():
-            limit_s = UNREACHABLE_S if has_substitute or descriptor in workers else MAX_OUTAGE_S
+            holds_up_work = has_substitute or descriptor in workers
+            limit_s = UNREACHABLE_S if holds_up_work else MAX_OUTAGE_S
             if connection.unanswered_s >= limit_s:
                 connection.abort(
                     f"it was unreachable for {connection.unanswered_s:.0f} s (check its power and network)"

@@ -41,10 +41,16 @@ class TrafficMeter:
         received = counters.received_bytes - last.received_bytes
         # Count sent bytes only if the kernel's send queue has data now, or had data at the previous sample. An empty
         # queue means that no outgoing message is being delayed.
-        sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
-        return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
+        is_queueing = counters.has_send_queue or last.has_send_queue
+        sent = counters.sent_bytes - last.sent_bytes
+        if not is_queueing or sent < MIN_PROGRESS_BYTES:
+            sent = 0
+        if received < MIN_PROGRESS_BYTES:
+            received = 0
+        return received, sent
 
     def read(self) -> TcpCounters | None:
+        """Return the kernel's counters, or None if the connection has ended or the system has no counters."""
         try:
             borrowed = socket.SocketType(fileno=self._descriptor)
         except (OSError, ValueError):
@@ -90,11 +96,15 @@ class PeerMeters:
         from ``peers`` are discarded.
         """
         for routing_id, descriptor in self.seen.items():
-            known = self._meters.get(descriptor)
-            if descriptor >= 0 and (known is None or known[0] != routing_id):
+            if descriptor < 0:
+                continue  # An inproc connection has no descriptor.
+            known_id, _ = self._meters.get(descriptor, (None, None))
+            if known_id != routing_id:
                 self._meters[descriptor] = (routing_id, TrafficMeter(descriptor))
         self.seen.clear()
-        self._meters = {descriptor: entry for descriptor, entry in self._meters.items() if entry[0] in peers}
+        self._meters = {
+            descriptor: (peer, meter) for descriptor, (peer, meter) in self._meters.items() if peer in peers
+        }
         for routing_id, meter in self._meters.values():
             if peers[routing_id]:
                 received, sent = meter.sample()
