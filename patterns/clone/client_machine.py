@@ -1,4 +1,7 @@
-"""The state machine of a Clone client, which keeps a replica of the map and sends changes."""
+"""The state machine of a Clone client, which keeps a replica of the map and sends changes.
+
+In the protocol, ICANHAZ requests a snapshot, KTHXBAI ends it, and HUGZ is a heartbeat (see ``messages.py``).
+"""
 
 from __future__ import annotations
 
@@ -128,15 +131,22 @@ class CloneClientMachine(PatternMachine[bool]):
         self._server = 0
         self._random = random
         self._subtree = subtree
-        self._private = PRIVATE + identity
+        self._private_topic = PRIVATE + identity
         self._pulse = setting("pulse", pulse, Pulse())
         self._timeout_s = timeout_s
         self._refresh_s = refresh_s
         self._is_standby = is_standby
         self._snapshot: dict[bytes, Update] = {}
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
-        self._asked_at = self._repeat_at = self._silent_at = self._refresh_at = 0.0
+        self._asked_at = 0.0  # The latest snapshot was first requested at this time.
+
+        # These four deadlines say when to repeat that request, to give up on a silent server, to load a fresh snapshot,
+        # and to look for unconfirmed changes to resend.
+        self._repeat_at = 0.0
+        self._silent_at = 0.0
+        self._refresh_at = 0.0
         self._resend_at = math.inf
+
         # These calls are waiting for the first snapshot. The dict maps each call's id (its ticket) to its deadline.
         self._waiting: dict[int, float] = {}
         self._changes: dict[bytes, _OpenChange] = {}
@@ -190,7 +200,8 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone timeouts and retries while a large message is in transit. A retry would only queue behind it."""
-        if progress.socket not in (name(self._server) for name in (snapshot_socket, update_socket, change_socket)):
+        server = self._server
+        if progress.socket not in (snapshot_socket(server), update_socket(server), change_socket(server)):
             return
         self._silent_at = now + self._pulse.silence_s
         self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
@@ -214,7 +225,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return self._reload(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
-        effects = self._give_up(now)
+        effects = self._fail_overdue_calls(now)
         if now >= self._resend_at:
             self._resend_at = now + self._pulse.heartbeat_s if self._changes else math.inf
             effects += [self._send(now, change) for change in self._changes.values() if now >= change.resend_at]
@@ -231,8 +242,12 @@ class CloneClientMachine(PatternMachine[bool]):
         if self.state is CloneClientState.FOLLOWING and now >= self._refresh_at:
             effects += self._reload(now)
         elif self.state is CloneClientState.LOADING and now >= self._repeat_at:
-            self._repeat_at = math.inf if self._snapshot else now + self._pulse.heartbeat_s
-            effects += [] if self._snapshot else [self._request_snapshot()]
+            if self._snapshot:
+                # The snapshot has begun to arrive, so the request need not be repeated.
+                self._repeat_at = math.inf
+            else:
+                self._repeat_at = now + self._pulse.heartbeat_s
+                effects.append(self._request_snapshot())
         return effects
 
     def next_deadline(self) -> float:
@@ -277,20 +292,26 @@ class CloneClientMachine(PatternMachine[bool]):
         if update.key != KTHXBAI:
             self._snapshot[update.key] = update
             return []
+        return self._install_snapshot(now, update.number)
+
+    def _install_snapshot(self, now: float, number: int) -> list[Effect[bool]]:
+        """Replace the replica with the complete snapshot, and apply the updates that have arrived in the meantime."""
         self._change_state(CloneClientEvent.LOADED)
         self._refresh_at = now + self._refresh_s
         snapshot = self._snapshot
         self._snapshot = {}
         early_updates = self._early_updates
         self._early_updates = []
+
         effects: list[Effect[bool]] = []
         for key in [key for key in self.values if key not in snapshot]:
-            effects += self._apply(now, Update(key))
-        for each in snapshot.values():
-            effects += self._apply(now, each)
-        self.number = update.number
-        for each in early_updates:
-            effects += self._follow(now, each)
+            effects += self._apply(now, Update(key))  # An update without a value deletes the key.
+        for update in snapshot.values():
+            effects += self._apply(now, update)
+        self.number = number
+        for update in early_updates:
+            effects += self._apply_live_update(now, update)
+
         waiting = self._waiting
         self._waiting = {}
         self.is_complete = True
@@ -302,7 +323,7 @@ class CloneClientMachine(PatternMachine[bool]):
         # The server confirms a subscription on the client's private topic. Updates that it published before then were
         # not received, so load a new snapshot.
         if update.key[:1] == PRIVATE:
-            return self._reload(now) if update.key == self._private else []
+            return self._reload(now) if update.key == self._private_topic else []
         if self.state is CloneClientState.LOADING:
             if update.key != HUGZ:
                 self._early_updates.append(update)
@@ -314,12 +335,14 @@ class CloneClientMachine(PatternMachine[bool]):
             effects = self._reload(now)
             self._early_updates.append(update)
             return effects
-        return self._follow(now, update)
+        return self._apply_live_update(now, update)
 
     def _follows_gap(self, update: Update) -> bool:
+        """Whether updates before this one were lost. A client of a subtree cannot tell, since it gets only some."""
         return not self._subtree and update.number > self.number + 1
 
-    def _follow(self, now: float, update: Update) -> list[Effect[bool]]:
+    def _apply_live_update(self, now: float, update: Update) -> list[Effect[bool]]:
+        """Apply a live update unless the replica has it already. If it confirms this client's change, end that call."""
         change = self._changes.pop(update.uuid, None)
         done: list[Effect[bool]] = [DeliverItem(True, change.ticket)] if change is not None else []
         if update.number <= self.number:
@@ -357,7 +380,7 @@ class CloneClientMachine(PatternMachine[bool]):
         change.resend_at = now + pause_s
         return SendMessage(change_socket(self._server), encode_update(change.update))
 
-    def _give_up(self, now: float) -> list[Effect[bool]]:
+    def _fail_overdue_calls(self, now: float) -> list[Effect[bool]]:
         late = [change for change in self._changes.values() if now >= change.give_up_at]
         for change in late:
             del self._changes[change.update.uuid]

@@ -136,7 +136,8 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
     def receive(self, timeout_s: float | None = None) -> Changed | None:
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
         until = self._driver.end_of(timeout_s)
-        if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
+        left_s = max(until - time.monotonic(), 0.0)
+        if not self._driver.lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
             return None
         try:
             # Several changed keys cause only one wakeup, so check for unread changes before waiting.
@@ -225,6 +226,8 @@ class _CloneServer(Handle[Any]):
         if not peer:
             self._drive(server, configs, context)
             return
+
+        # In a pair, Binary Star elects the active server. The passive one is a client of its peer.
         identity = secrets.token_bytes(IDENTITY_BYTES)
         now_ms = time.time_ns() // 10**6
         star = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, holds_data=True)
@@ -250,6 +253,7 @@ class AsyncCloneServer(_CloneServer, AsyncHandle[Any]):
 
 
 def _port_after(endpoint: str, steps: int) -> str:
+    """Return the endpoint whose port is ``steps`` higher. There must be room for three further ports."""
     found = re.fullmatch(r"(tcp://.+:)(\d+)", str(endpoint))
     if found is None or not 0 < int(found[2]) <= 65535 - 3:
         raise ConfigurationError(

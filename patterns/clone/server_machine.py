@@ -91,6 +91,9 @@ class CloneServerMachine(PatternMachine[Any]):
             return self._start_snapshot(now, frames)
         if socket == CHANGES:
             return self._receive_change(now, frames)
+
+        # The XPUB socket reports a subscription as the byte 1, followed by the topic. An empty update on a client's
+        # private topic confirms that the client's subscriptions are in effect.
         subscription = frames[0] if len(frames) == 1 else b""
         is_private = subscription[:2] == b"\1" + PRIVATE and len(subscription) == 2 + IDENTITY_BYTES
         return [SendMessage(UPDATES, encode_update(Update(subscription[1:])))] if is_private else []
@@ -120,6 +123,7 @@ class CloneServerMachine(PatternMachine[Any]):
         return min(self._heartbeat_at, self._expiries[0][0] if self._expiries else math.inf)
 
     def _start_snapshot(self, now: float, frames: Frames) -> list[Effect[Any]]:
+        """Answer a request of the form ``[client, ICANHAZ, subtree]``, to which a standby adds ``WITH_PROPERTIES``."""
         if len(frames) not in (3, 4) or frames[1] != ICANHAZ:
             self.refused += 1
             return []
@@ -147,6 +151,7 @@ class CloneServerMachine(PatternMachine[Any]):
         return page
 
     def _properties(self, now: float, key: bytes) -> bytes:
+        """Encode the key's remaining time to live. It is kept above 0, which would mean that the key never expires."""
         at = self._expires_at.get(key)
         return encode_lifetime(None if at is None else max(at - now, 0.001))
 
@@ -159,7 +164,8 @@ class CloneServerMachine(PatternMachine[Any]):
             # The client missed the confirmation and retried. Publish the current value, without changing it again.
             value = self.values.get(update.key, b"")
             return [self._publish(update._replace(value=value, properties=self._properties(now, update.key)))]
-        if update.value and update.key not in self.values and len(self.values) >= self._max_keys:
+        adds_key = update.value and update.key not in self.values
+        if adds_key and len(self.values) >= self._max_keys:
             self.dropped += 1
             return []
         if update.uuid:
@@ -281,13 +287,19 @@ class ClonePairMachine(PatternMachine[Any]):
         if not self.is_active:
             self._track_pending(now, socket, frames)
         if socket not in (SNAPSHOTS, UPDATES, CHANGES):
-            return [*effects, *([] if self.is_active else self.client.receive(now, socket, frames))]
+            # The message is from the other server, for the replica.
+            if self.is_active:
+                return effects
+            return [*effects, *self.client.receive(now, socket, frames)]
+
         # A passive server without a replica must not take over, or its empty map would erase the clients' replicas.
         may_take_over = self.star.state is not BinaryStarState.PASSIVE or self.client.is_complete
         is_from_client = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
         if is_from_client and may_take_over:
             effects += self._switch_role(now, self.star.take_over_if_silent(now))
-        return [*effects, *(self.server.receive(now, socket, frames) if self.is_active else [])]
+        if not self.is_active:
+            return effects
+        return [*effects, *self.server.receive(now, socket, frames)]
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         return self.server.unsent(now, socket, frames)
@@ -306,7 +318,9 @@ class ClonePairMachine(PatternMachine[Any]):
         if now >= self.star.next_deadline():
             effects = self._switch_role(now, self.star.handle_timeout(now))
         machine = self.server if self.is_active else self.client
-        return [*effects, *(machine.handle_timeout(now) if now >= machine.next_deadline() else [])]
+        if now < machine.next_deadline():
+            return effects
+        return [*effects, *machine.handle_timeout(now)]
 
     def next_deadline(self) -> float:
         machine = self.server if self.is_active else self.client

@@ -1,4 +1,8 @@
-"""The public classes of a hub and of its peers, which run the state machines on a socket."""
+"""The public classes of a hub and of its peers, which run the state machines on a socket.
+
+Each public class combines a role (``_Hub`` or ``_HubPeer``), which creates the state machine, with a way of waiting
+(``_BlockingTwoWayHandle`` or ``_AsyncTwoWayHandle``). The *driver* owns the socket and runs the machine.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +85,7 @@ class _TwoWayHandle(Handle[None]):
                 except PeerError as error:
                     self._driver.act(self._machine.drop, entry.name, str(error))
             elif isinstance(entry, ReadMark):
+                # The user has read up to this mark, so its sender may send more.
                 self._driver.act(self._machine.grant, entry)
             else:
                 return entry
@@ -122,8 +127,10 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
 
     def _receive(self, timeout_s: float | None) -> HubEvent | None:
         driver = self._driver
-        if not driver.is_stopped and (event := self._take()) is not None:
-            return event
+        if not driver.is_stopped:
+            event = self._take()
+            if event is not None:
+                return event
         until = driver.end_of(timeout_s)
         while driver.wait_until(self._machine.has_unread, until):
             event = self._take()

@@ -1,4 +1,9 @@
-"""The state machine of a hub, which admits peers, watches their heartbeats and routes messages by name."""
+"""The state machine of a hub, which admits peers, watches their heartbeats and routes messages by name.
+
+There are two kinds of peers. A ``HubPeer`` opens a *session* with HELLO, which gives it flow control and survives a
+reconnect (see ``session.py``). A *bare DEALER* is any plain ZeroMQ socket: it joins with its first message, and its
+frames pass unchanged. ``TwoWayMachine`` documents the methods that the handles call.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
 from zmesh.patterns.machine.protocol import Effect, Frames, Progress, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 
+# Each frame from a bare DEALER counts this much toward the limit on unread data, in addition to its size.
 BARE_OVERHEAD_BYTES: Final = 192
 # A ROUTER cannot be polled for room in one peer's queue, so the hub retries a full bare DEALER at this interval.
 RETRY_S: Final = 0.01
@@ -139,7 +145,11 @@ class HubMachine(TwoWayMachine):
         return () if member is None or member.is_bare else member.heartbeat()
 
     def ask_for_confirmation(self, now: float) -> Effects:
-        return [effect for each in self._by_name.values() if not each.is_bare for effect in each.transmit([PING])]
+        effects: list[Effect[None]] = []
+        for member in self._by_name.values():
+            if not member.is_bare:
+                effects += member.transmit([PING])
+        return effects
 
     def is_flushed(self) -> bool:
         return not any(member.session.unconfirmed for member in self._by_name.values())
@@ -160,6 +170,7 @@ class HubMachine(TwoWayMachine):
         if member is None:
             return self._receive_first(now, frames)
         session = member.session
+        # If this routing id now belongs to another key, the message is from a new connection.
         if self._authenticates and name_of_caller(frames[0]) != session.name:
             self._remove(member, "its connection has ended")
             return self._receive_first(now, frames)
@@ -181,12 +192,15 @@ class HubMachine(TwoWayMachine):
             return ()
         return self._deliver(now, member.session, body, sum(map(len, body)) + BARE_OVERHEAD_BYTES * len(body))
 
-    def _receive_command(self, now: float, member: HubMember, command: bytes, rest: Frames) -> Effects:
-        if command == DATA and rest:
-            return self._deliver(now, member.session, rest, sum(map(len, rest)) + MESSAGE_OVERHEAD_BYTES)
+    def _receive_command(self, now: float, member: HubMember, command: bytes, arguments: Frames) -> Effects:
+        if command == DATA and arguments:
+            return self._deliver(now, member.session, arguments, sum(map(len, arguments)) + MESSAGE_OVERHEAD_BYTES)
         if command == PING:
             return member.heartbeat()
-        if command not in (STATUS, BYE) or len(rest) != 1 or not member.session.confirm(rest[0]):
+        if command not in (STATUS, BYE) or len(arguments) != 1:
+            return self._reject()
+        are_counters_valid = member.session.confirm(arguments[0])
+        if not are_counters_valid:
             return self._reject()
         if command == BYE:
             self._remove(member, "it was closed")
@@ -194,23 +208,27 @@ class HubMachine(TwoWayMachine):
 
     def _receive_first(self, now: float, frames: Frames) -> Effects:
         """Handle a message from a connection that belongs to no peer."""
-        routing_id, first, *rest = frames
+        routing_id, first, *arguments = frames
         key_name = name_of_caller(routing_id)
+        # A routing id that ZeroMQ has generated consists of a zero byte and four more bytes.
         is_generated = len(routing_id) == 5 and routing_id[0] == 0
         if self._authenticates and key_name is None:
             return self.drop(now, routing_id.hex(), NEEDS_AUTHENTICATOR)
         if key_name is not None and not is_generated:
             # After a disconnect, any other key could claim this routing id, and receive the peer's messages.
             return self.drop(now, key_name, "a DEALER with a key is named by that key: do not set its routing id")
-        if first == HELLO and len(rest) == len(HubGreeting._fields):
-            return self._receive_hello(now, routing_id, HubGreeting(*rest))
+        if first == HELLO and len(arguments) == len(HubGreeting._fields):
+            return self._receive_hello(now, routing_id, HubGreeting(*arguments))
         if first.startswith(MARKER):
+            # A ``HubPeer`` is continuing its session on a new connection, so it must send HELLO again.
             return [SendMessage(SOCKET, [routing_id, RESET])]
+        # Any other message comes from a bare DEALER, which joins now.
         name = key_name or _name_in(routing_id)
-        effects = self._admit(HubMember(now, HubSession(name, b""), routing_id, None))
+        effects = self._admit(HubMember(now, HubSession(name, session_id=b""), routing_id, peer_id=None))
         return [*effects, *self.receive(now, SOCKET, frames)]
 
     def _receive_hello(self, now: float, routing_id: bytes, hello: HubGreeting) -> Effects:
+        """Check a greeting, start or resume its session, and resend the messages that the peer has not confirmed."""
         claimed = _name_in(hello.name)
         name = name_of_caller(routing_id) or claimed
         if not name or len(hello.name) > MAX_NAME_BYTES or len(hello.peer_id) != ID_BYTES:
@@ -270,6 +288,7 @@ class HubMachine(TwoWayMachine):
         self.inbox.append(PeerLeft(session.name, len(session.unconfirmed)))
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        """Schedule the removal of a peer whose connection has closed. It may reconnect until then."""
         member = self._by_routing_id.get(routing_id)
         if member is None or member.leaves_at is not None:
             return
@@ -321,6 +340,7 @@ class HubMachine(TwoWayMachine):
         return effects
 
     def _check_members(self, now: float) -> None:
+        """Report the peers that have fallen silent, and remove those that have not reconnected in time."""
         self._check_at = self._heartbeat_at
         for member in list(self._by_name.values()):
             if member.leaves_at is not None:

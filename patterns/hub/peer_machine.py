@@ -31,7 +31,12 @@ HUB_NAME: Final = "hub"
 
 
 class HubPeerMachine(TwoWayMachine):
-    """Keeps a session with a hub. It sends one HELLO per socket, and opens a new socket whenever it is in doubt."""
+    """Keeps a session with a hub, across any number of connections.
+
+    The peer sends one HELLO on each new socket, and is connected once the hub answers with WELCOME. Both then resend
+    what the other has not confirmed (see ``session.py``). After silence, a failed send, RESET or BYE, the peer starts
+    again with a new socket. REFUSE is final. ``TwoWayMachine`` documents the methods that the handles call.
+    """
 
     def __init__(
         self, name: bytes, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]
@@ -101,30 +106,34 @@ class HubPeerMachine(TwoWayMachine):
             if first[:COMMAND_BYTES] == INLINE:
                 frame = first[COMMAND_BYTES:]
                 return self._deliver(now, self._session, [frame], len(frame) + MESSAGE_OVERHEAD_BYTES)
-        rest = frames[1:]
+        arguments = frames[1:]
         if first == RESET:
             return self._reconnect(now)
-        if first == REFUSE and len(rest) == 1:
-            self._refusal = rest[0].decode(errors="replace")
+        if first == REFUSE and len(arguments) == 1:
+            self._refusal = arguments[0].decode(errors="replace")
             self.is_connected = False
             return ()
         if self.is_connected:
-            return self._receive_command(now, first, rest)
-        if first == WELCOME and len(rest) == 2:
-            return self._receive_welcome(now, *rest)
+            return self._receive_command(now, first, arguments)
+        if first == WELCOME and len(arguments) == 2:
+            return self._receive_welcome(now, *arguments)
         return self._reject()
 
-    def _receive_command(self, now: float, command: bytes, rest: Frames) -> Effects:
-        if command == DATA and rest:
-            return self._deliver(now, self._session, rest, sum(map(len, rest)) + MESSAGE_OVERHEAD_BYTES)
+    def _receive_command(self, now: float, command: bytes, arguments: Frames) -> Effects:
+        if command == DATA and arguments:
+            return self._deliver(now, self._session, arguments, sum(map(len, arguments)) + MESSAGE_OVERHEAD_BYTES)
         if command == PING:
             return [self._status()]
-        if command not in (STATUS, BYE) or len(rest) != 1 or not self._session.confirm(rest[0]):
+        if command not in (STATUS, BYE) or len(arguments) != 1:
+            return self._reject()
+        are_counters_valid = self._session.confirm(arguments[0])
+        if not are_counters_valid:
             return self._reject()
         return self._reconnect(now) if command == BYE else ()
 
     def _receive_welcome(self, now: float, session_id: bytes, counters: bytes) -> Effects:
         if session_id != self._session.id:
+            # The hub has started a new session, so carry the waiting messages over to it.
             unconfirmed = self._session.unconfirmed
             self._session = HubSession(HUB_NAME, session_id)
             self._session.adopt(unconfirmed)

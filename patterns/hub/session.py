@@ -21,15 +21,15 @@ BARE_HEARTBEAT: Final = b""
 # Every message of a session starts with the marker, so the hub never mistakes a reconnected peer for a bare DEALER.
 MARKER: Final = b"\xffzhub1\xff"
 COMMAND_BYTES: Final = len(MARKER) + 1
-HELLO: Final = MARKER + b"H"
-WELCOME: Final = MARKER + b"W"
-DATA: Final = MARKER + b"D"
-INLINE: Final = MARKER + b"I"
-STATUS: Final = MARKER + b"S"
-PING: Final = MARKER + b"P"
-RESET: Final = MARKER + b"R"
-REFUSE: Final = MARKER + b"X"
-BYE: Final = MARKER + b"B"
+HELLO: Final = MARKER + b"H"  # A peer asks to start or resume a session.
+WELCOME: Final = MARKER + b"W"  # The hub accepts, with the session's id and its counters.
+DATA: Final = MARKER + b"D"  # The user's frames follow.
+INLINE: Final = MARKER + b"I"  # The user's only frame is appended to this command.
+STATUS: Final = MARKER + b"S"  # This heartbeat carries its sender's counters.
+PING: Final = MARKER + b"P"  # The other side should answer with STATUS.
+RESET: Final = MARKER + b"R"  # The hub does not know this connection, so the peer must reconnect.
+REFUSE: Final = MARKER + b"X"  # The hub refuses the peer for good.
+BYE: Final = MARKER + b"B"  # The sender is closing.
 # A single frame up to this size is appended to its command, because a copy costs less than a second frame.
 MAX_INLINE_BYTES: Final = 1000
 MIN_FRAME_LIMIT_BYTES: Final = 1024
@@ -70,11 +70,17 @@ class HubSession:
     def __init__(self, name: str, session_id: bytes) -> None:
         self.name = name
         self.id = session_id
-        self.unconfirmed: deque[Frames] = deque()
+
+        # Incoming messages are counted when they arrive, and again when the user has read them. The inbox gets its next
+        # ``ReadMark`` when ``received_bytes`` reaches ``mark_at_bytes``.
         self.received = 0
         self.received_bytes = 0
         self.read_bytes = 0
         self.mark_at_bytes = CREDIT_STEP_BYTES
+
+        # Outgoing messages are kept until the other side has counted them. Sending stops at ``_limit_bytes``, which is
+        # one window ahead of what the other side's user has read.
+        self.unconfirmed: deque[Frames] = deque()
         self._confirmed = 0
         self._sent_bytes = 0
         self._limit_bytes = WINDOW_BYTES

@@ -26,7 +26,12 @@ Effects = Sequence[Effect[None]]
 
 
 class TwoWayMachine(PatternMachine[None], ABC):
-    """The base of both sides' machines. The user takes events from ``inbox``, and passes its marks to ``grant``."""
+    """The base of the state machines of a hub and of a peer, with their inbox and flow control.
+
+    Received messages wait in ``inbox`` until the user takes them. A sender may be only one *window* of bytes ahead of
+    that reader. To track the reader, the machine puts a ``ReadMark`` into the inbox after each quarter of a window. The
+    reader passes each mark to ``grant``, which gives the sender *credit* to send more.
+    """
 
     is_two_way = True
     read_ahead = 256
@@ -49,7 +54,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
 
     @abstractmethod
     def may_send(self, name: str) -> bool:
-        """Whether ``accept`` would succeed or fail for good."""
+        """Whether a sender can stop waiting, because ``accept`` would not raise ``ReceiverFull``."""
 
     @abstractmethod
     def describe_full(self, name: str) -> str:
@@ -106,6 +111,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
             logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
 
     def _reject(self) -> Effects:
+        """Count and ignore a message that violates the protocol."""
         self.refused += 1
         return ()
 
