@@ -154,11 +154,14 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
                 _replace_log(log, found, members, leaps=False)
             elif found.snapshot is not None:
                 wait_for(partial(log.compact, found.snapshot.last_index))
+
+            # Delete the large values that the snapshot no longer refers to.
             contents = load_contents(log, log.load_now().snapshot)
             if not log.is_damaged:
                 for numbers in contents.values.take_unused():
                     wait_for(partial(log.values.delete, numbers))
-        # A plain VACUUM would build the whole new file in memory.
+
+        # Write a new file without free pages. A plain VACUUM would build the whole new file in memory.
         copy.touch(0o600)
         try:
             with closing(connect(work)) as connection:
@@ -183,7 +186,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
         with written_atomically(path) as new:
             _copy_file(copy, new)
             with closing(connect(new)) as connection:
-                _renew(connection, schema)
+                _prepare_restored_file(connection, schema)
             replaced = set_aside(path, "replaced")
         record_file_change(path, AuditEvent.BACKUP_RESTORED, str(copy))
         return replaced
@@ -256,7 +259,7 @@ def _check_key(copy: Path, path: Path) -> None:
             ) from None
 
 
-def _renew(connection: sqlite3.Connection, schema: Schema) -> None:
+def _prepare_restored_file(connection: sqlite3.Connection, schema: Schema) -> None:
     """Check the rows, give the file a new id, and mark all its parts as damaged, so that the node fetches newer data.
 
     Raises ``Unreadable``.

@@ -150,9 +150,12 @@ class StoreBudget:
         self._clock = clock
         self._tasks = Tasks(incidents)
         self._warning = UsageWarning(IncidentKind.STORE_FULL, "store", self.measure, incidents, self._tasks)
+        # Each running measurement, by its timeout, has an event that is set when it ends.
         self._measurements: dict[float, asyncio.Event] = {}
         self._measured_at = -inf
+        # This node has written so many bytes since the last measurement.
         self._unmeasured_bytes = 0
+        # These bytes were admitted, and are still being written.
         self._in_flight_bytes = 0
 
     def configure(self, config: NetworkConfig) -> None:
@@ -184,8 +187,8 @@ class StoreBudget:
         """The limit of one function's queue, and also that of its finished jobs."""
         if self._durable_limit_bytes != DURABLE_LIMIT_BYTES:
             return self._durable_limit_bytes // FUNCTION_DIVISOR
-        leaders_bytes = 0 if self._is_etcd else self.usage.limit_bytes
-        return (self.configured_bytes or leaders_bytes or DEFAULT_LIMIT_BYTES) // FUNCTION_DIVISOR
+        announced_limit = 0 if self._is_etcd else self.usage.limit_bytes
+        return (self.configured_bytes or announced_limit or DEFAULT_LIMIT_BYTES) // FUNCTION_DIVISOR
 
     @property
     def guaranteed_retention_bytes(self) -> int:
@@ -250,6 +253,7 @@ class StoreBudget:
         is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR
         if is_outdated and self._is_etcd:
             await asyncio.sleep(min(ETCD_FLUSH_S, timeout_s / 4))
+        # A write is refused only on the basis of a new measurement.
         if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
             await self.measure(timeout_s)
             if self._exceeds(size):

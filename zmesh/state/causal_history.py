@@ -65,6 +65,7 @@ class CausalPast:
                     seen[replica_id] = counter
                     unseen.setdefault(shard, {})[replica_id] = counter
                     self.version += 1
+                    # Removing the entry first moves it to the end of the dictionary.
                     self._changed_at.pop((shard, replica_id), None)
                     self._changed_at[shard, replica_id] = self.version
         return unseen
@@ -94,7 +95,8 @@ class CausalPast:
             archive = archives[-1]
             archived = CausalPast()
             archived.add(decode_archive(archive))
-            causes = encode_causes(archived.add(self._seen))
+            not_archived = archived.add(self._seen)
+            causes = encode_causes(not_archived)
             if len(causes) <= CAUSES_BYTES:
                 return archive, causes
         archive = zlib.compress(encode_causes(self._seen))
@@ -120,13 +122,15 @@ class CausalAnnouncer:
         self._channel = channel
         self._links = links
         self._access_check = access_check
+        # These peers have been sent the whole history. The links of all others have a preamble waiting.
         self._up_to_date: WeakValueDictionary[str, Link] = WeakValueDictionary(links.by_node)
         channel.listen(Service.CAUSES, self._receive)
 
     def add(self, vectors: Vectors, source: str = "") -> None:
         """Add writes to the history. ``source`` is the node that has announced them, and need not be told."""
         version = self._past.version
-        if self._past.add(vectors) and self._up_to_date:
+        new_writes = self._past.add(vectors)
+        if new_writes and self._up_to_date:
             self._links.uses_preambles = True
             for node_id, link in list(self._up_to_date.items()):
                 if node_id != source:
@@ -187,6 +191,8 @@ def encode_causes_in_frames(vectors: Mapping[int, Mapping[str, int]]) -> Iterato
     if len(data) <= PART_BYTES:
         yield data
         return
+
+    # Split the entries in half, and encode each half in the same way.
     seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
     for half in (seen[::2], seen[1::2]):
         part: Vectors = {}

@@ -78,6 +78,7 @@ class _StateQueue:
 def _may_overdraw(link: Link, size: int) -> bool:
     """Whether an urgent message of this size may be sent although the link has no room."""
     path_room = link.sending.path_room_bytes - link.pending_bytes
+    # A message of up to one frame may exceed the congestion window, unless that is far exceeded already.
     return size <= SMALL_BYTES or (size <= FRAME_BYTES and path_room > -INLINE_BYTES)
 
 
@@ -101,7 +102,7 @@ class Channel:
         self._queues: dict[str, _StateQueue] = {}
         self._receivers: dict[int, Callable[[str, bytes], None]] = {}
         dispatcher.register(self.receive, Kind.STATE)
-        runtime.timers.add(self._tick, groups=TimerGroup.RARE)
+        runtime.timers.add(self._check_links, groups=TimerGroup.RARE)
 
     def listen(self, service: Service, receive: Callable[[str, bytes], None]) -> None:
         """Call ``receive`` with the sender and payload of each message. It may raise ``ProtocolViolation``."""
@@ -124,7 +125,8 @@ class Channel:
 
         The causal history is sent first. Pass ``needs_causes=False`` for a message whose content no agent can see.
         """
-        if not self._runtime.timers.woken & TimerGroup.STATE:
+        are_timers_awake = self._runtime.timers.woken & TimerGroup.STATE
+        if not are_timers_awake:
             self._runtime.timers.wake(TimerGroup.STATE)
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
@@ -134,14 +136,17 @@ class Channel:
             return
         if needs_causes and queue.link.preamble is not None:
             queue.link.send_preamble()
+
+        # Send the message now, drop it because the queue is full, or queue it.
         has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0
-        is_next = not stream or stream not in queue.streams
+        is_behind_own_stream = stream and stream in queue.streams
+        may_overtake = is_urgent and not is_behind_own_stream
         if service is Service.CAUSES:
             # No later message may overtake the causal history, so it is never queued. It also ends its frame, because
             # the receiver delivers the urgent records of a frame first.
             queue.link.append(queue.route, data)
             queue.link.flush()
-        elif has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
+        elif has_room or (may_overtake and _may_overdraw(queue.link, len(data))):
             queue.link.append(queue.route, data)
             if is_raft:
                 # Raft has already batched its entries. Send now, so that both nodes fsync in parallel.
@@ -173,12 +178,12 @@ class Channel:
         queue = self._queues.get(node_id)
         if queue is None or queue.link is not link:
             if queue is not None:
-                self._lose(node_id)
+                self._drop_queue(node_id)
             queue = self._queues[node_id] = _StateQueue(link)
         return queue
 
     async def _drain(self, queue: _StateQueue) -> None:
-        # If the peer is lost, the next ``_tick`` reports that.
+        # If the peer is lost, the next ``_check_links`` reports that.
         with suppress(PeerLost):
             while queue.streams:
                 stream = next(iter(queue.streams))
@@ -191,7 +196,8 @@ class Channel:
                     queue.link.append(route, data)
                 queue.remove(stream, 0)
                 # The stream moves to the end of the dictionary, so that the streams take turns.
-                if waiting := queue.streams.pop(stream):
+                waiting = queue.streams.pop(stream)
+                if waiting:
                     queue.streams[stream] = waiting
 
     def receive(self, outbox: Outbox, group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
@@ -203,10 +209,10 @@ class Channel:
             receive(outbox.origin.node_id, payload[1:])
         return 0
 
-    def _tick(self, now: float) -> float:
+    def _check_links(self, now: float) -> float:
         for node_id, queue in list(self._queues.items()):
             if queue.link.closed is not None and self._queues.get(node_id) is queue:
-                self._lose(node_id)
+                self._drop_queue(node_id)
         return inf  # No timer is needed, because closing a link wakes the timers.
 
     def session_renewed(self, node_id: str) -> None:
@@ -216,7 +222,7 @@ class Channel:
             del self._queues[node_id]
         self._report_lost(node_id)
 
-    def _lose(self, node_id: str) -> None:
+    def _drop_queue(self, node_id: str) -> None:
         del self._queues[node_id]
         self._report_lost(node_id)
 
@@ -236,5 +242,5 @@ class Channel:
     def close(self) -> None:
         """Stop receiving."""
         self._receivers.clear()
-        self._runtime.timers.remove(self._tick)
+        self._runtime.timers.remove(self._check_links)
         self._dispatcher.unregister(Kind.STATE)

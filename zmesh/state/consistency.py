@@ -70,7 +70,7 @@ class Eventual:
         self._store = store
         self._versioned = versioned
 
-    async def _copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
+    async def _readable_copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use = self._store.use_of(key)
         wait_s = None if isinstance(timeout_s, DefaultTimeout) else max(timeout_s, MIN_COPY_WAIT_S)
         return use, await self._store.readable(use, timeout_s=wait_s, need=self._need(key))
@@ -79,15 +79,15 @@ class Eventual:
         return (key, None)
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
-        _, shard = await self._copy(state.state_id, timeout_s)
+        _, shard = await self._readable_copy(state.state_id, timeout_s)
         return self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen)
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        _, shard = await self._copy(key, timeout_s)
+        _, shard = await self._readable_copy(key, timeout_s)
         return self._versioned.get(shard, key)
 
     async def delete(self, key: str, timeout_s: float) -> None:
-        use, shard = await self._copy(key, timeout_s)
+        use, shard = await self._readable_copy(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
 
@@ -112,7 +112,7 @@ class Causal(Eventual):
         self._lost_writes = lost_writes
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
-        use, shard = await self._caught_up(state.state_id, timeout_s)
+        use, shard = await self._caught_up_copy(state.state_id, timeout_s)
         causes = self._past.encode()
         archive = b""
         if len(causes) > CAUSES_BYTES:
@@ -124,7 +124,7 @@ class Causal(Eventual):
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        use, shard = await self._caught_up(key, timeout_s)
+        use, shard = await self._caught_up_copy(key, timeout_s)
         found = self._versioned.get(shard, key)
         for archive in self._versioned.archives_of(shard, key):
             self._announcer.add(decode_archive(archive))
@@ -135,7 +135,7 @@ class Causal(Eventual):
         return found
 
     async def delete(self, key: str, timeout_s: float) -> None:
-        use, shard = await self._caught_up(key, timeout_s)
+        use, shard = await self._caught_up_copy(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
         self._announcer.add({use.number: {shard.replica_id: shard.last_counter}})
@@ -143,7 +143,7 @@ class Causal(Eventual):
     async def access(self, act: Act, key: str, operation: Callable[[], Awaitable[Any]]) -> Any:
         """Order a read or write of a CRDT after the causal history, and then add what it has seen to that history."""
         self._store.access_check.check(act, key)
-        use, _ = await self._caught_up(key, TIMEOUT_S)
+        use, _ = await self._caught_up_copy(key, TIMEOUT_S)
         result = await operation()
         shard = self._store.shard(use)
         writes = _writes_in(shard, key)
@@ -160,9 +160,9 @@ class Causal(Eventual):
         """A read waits until the copy has all earlier writes of the shard's writers, whatever their keys."""
         return WHOLE_SHARD
 
-    async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
+    async def _caught_up_copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         """Return the copy of the key's shard once it has the writes in the causal history, except the lost ones."""
-        use, shard = await self._copy(key, timeout_s)
+        use, shard = await self._readable_copy(key, timeout_s)
         seen = self._past.vectors.get(use.number, {})
         if missing := missing_writes(use.number, shard, seen):
             use.watchers += 1  # This keeps the copy up to date, however long the timeout is.
@@ -251,6 +251,10 @@ class Quorum(Eventual):
 
     A read merges the replicas' copies. If they differ, it writes the result back before it returns, so that no later
     read returns an older value. Attiya, Bar-Noy, Dolev, "Sharing memory robustly in message-passing systems", 1995.
+
+    Each operation first waits in a queue (``_queued``), and then makes its round trips (``_ask_majority``). If one
+    operation finds that its replicas do not answer, it records an *outage*, so that the operations queued behind it
+    fail at once instead of timing out one by one.
     """
 
     def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
@@ -262,7 +266,9 @@ class Quorum(Eventual):
         self._queue = QuorumQueue()
         # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
         self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
+        # This has the time of each shard's last successful operation.
         self._succeeded_at = [-inf] * SHARDS
+        # An operation last failed at this time because too few replicas were up.
         self._majority_missed_at = -inf
         # This has the last outage of each shard.
         self._outages: dict[int, _QuorumOutage] = {}
@@ -270,8 +276,8 @@ class Quorum(Eventual):
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
         key = state.state_id
-        use, shard = await self._copy(key, timeout_s)
-        async with self._turn(use, timeout_s, _stored_bytes(shard, key) + len(state.data)):
+        use, shard = await self._readable_copy(key, timeout_s)
+        async with self._queued(use, timeout_s, _stored_bytes(shard, key) + len(state.data)):
             await self._read_from_majority(use, key, timeout_s)
             before = dict(shard.items(key))
             written = self._versioned.put(shard, key, state, ttl_s=ttl_s, seen=seen)
@@ -280,8 +286,8 @@ class Quorum(Eventual):
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        use, shard = await self._copy(key, timeout_s)
-        async with self._turn(use, timeout_s, _stored_bytes(shard, key)), self._within(use, timeout_s):
+        use, shard = await self._readable_copy(key, timeout_s)
+        async with self._queued(use, timeout_s, _stored_bytes(shard, key)), self._time_limit(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
             try:
                 # The value is read before the write-back, because later writes on this node may not be on others yet.
@@ -295,8 +301,8 @@ class Quorum(Eventual):
                     await self.write_to_majority(use, key, timeout_s, removed)
 
     async def delete(self, key: str, timeout_s: float) -> None:
-        use, shard = await self._copy(key, timeout_s)
-        async with self._turn(use, timeout_s, _stored_bytes(shard, key)):
+        use, shard = await self._readable_copy(key, timeout_s)
+        async with self._queued(use, timeout_s, _stored_bytes(shard, key)):
             await self._read_from_majority(use, key, timeout_s)
             removed = list(shard.items(key))
             shard.delete(key)
@@ -311,9 +317,10 @@ class Quorum(Eventual):
         """
         known = tuple(self._store.shard(use).items(key))
         answers = await self._read(use, key, timeout_s, known)
-        named = {dot.replica_id for dot in known}
-        others = {dot for dot in self._store.shard(use).items(key) if dot.replica_id not in named}
-        if all(answer.shared is None or others <= answer.dots for answer in answers):
+        named_writers = {dot.replica_id for dot in known}
+        other_dots = {dot for dot in self._store.shard(use).items(key) if dot.replica_id not in named_writers}
+        # ``shared`` is None in a full answer.
+        if all(answer.shared is None or other_dots <= answer.dots for answer in answers):
             return answers
         return await self._read(use, key, timeout_s, None)
 
@@ -325,7 +332,7 @@ class Quorum(Eventual):
                 if node != self._own:
                     self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key, known))
 
-        return await self._ask(use, timeout_s, ask)
+        return await self._ask_majority(use, timeout_s, ask)
 
     async def write_to_majority(self, use: ShardUse, key: str, timeout_s: float, removed: Iterable[Dot]) -> None:
         """Wait until most replicas have this node's copy of a key. They may get it even after ``MinorityPartition``."""
@@ -334,9 +341,9 @@ class Quorum(Eventual):
         async def ask(ticket: int, _operation: QuorumOperation) -> None:
             await self._store.request_acks(ticket, use, key, dots)
 
-        await self._ask(use, timeout_s, ask)
+        await self._ask_majority(use, timeout_s, ask)
 
-    async def _ask(
+    async def _ask_majority(
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumOperation], Awaitable[None]]
     ) -> list[ReadAnswer]:
         """Ask the replicas until a majority has answered. If an answer may be missing, ask again with a new ticket.
@@ -348,13 +355,15 @@ class Quorum(Eventual):
         attempt_s = ASK_AGAIN.first_s
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
-        async with self._within(use, timeout_s), AsyncExitStack() as tickets:
+        async with self._time_limit(use, timeout_s), AsyncExitStack() as tickets:
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
                 if operation is None or operation.epoch != epoch:
+                    # A new epoch may have other replicas, so the earlier answers no longer count.
                     await tickets.aclose()
                     operation = QuorumOperation(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
+
                 ticket = next(self._tickets)
                 store.replicator.expect_answers(ticket, operation.take)
                 tickets.callback(store.replicator.forget, ticket)
@@ -363,12 +372,14 @@ class Quorum(Eventual):
                 await ask(ticket, operation)
                 if store.counts_own_copy(use.number, epoch):
                     operation.add(self._own)
-                if await self._is_done(use, operation, attempt_s):
+
+                has_majority = await self._wait_for_majority(use, operation, attempt_s)
+                if has_majority:
                     return operation.answers
                 attempt_s = ASK_AGAIN.longer(attempt_s)
 
     @asynccontextmanager
-    async def _turn(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
+    async def _queued(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
         """Run an operation when it is its turn. Raises ``MinorityPartition`` if its replicas have failed meanwhile.
 
         A timeout that the user has chosen covers the wait and all round trips. The default applies to each round trip.
@@ -386,7 +397,7 @@ class Quorum(Eventual):
                         self._record_outage(use.number, str(error))
                         raise
             else:
-                async with self._within(use, timeout_s), self._user_timeout_queue.turn(size):
+                async with self._time_limit(use, timeout_s), self._user_timeout_queue.turn(size):
                     self._check_replicas(use.number, queued_at)
                     yield
             self._succeeded_at[use.number] = self._clock()
@@ -422,7 +433,7 @@ class Quorum(Eventual):
         return MinorityPartition(f"a majority of this key's replicas is down or unreachable: {why}")
 
     @asynccontextmanager
-    async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
+    async def _time_limit(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
         """Limit the duration of the block, and turn a timeout into a ``MinorityPartition`` that names the cause."""
         is_default = isinstance(timeout_s, DefaultTimeout)
         try:
@@ -432,8 +443,9 @@ class Quorum(Eventual):
             cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
             raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
 
-    async def _is_done(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
+    async def _wait_for_majority(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
         """Wait until a majority has answered. Returns False to ask again, or raises ``MinorityPartition``."""
+        # Too few replicas have been up for this long.
         missing_s = 0.0
         polls = 0
         epochs = self._store.epochs
@@ -538,6 +550,7 @@ class Strong:
         found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
         if isinstance(found, int) or not found.items:
             return None
+        # If a large value was replaced before its chunks were loaded, its key is read again.
         item = await self._store.load(found.items[0], timeout_s) or await self._store.value(key, timeout_s)
         return None if item is None else self._state_of((ReadResult((item,), more=False), writer))
 

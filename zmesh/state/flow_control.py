@@ -52,7 +52,8 @@ class ByteWindow:
     @asynccontextmanager
     async def reserve(self, size: int, remaining_s: Callable[[], float] | None = None) -> AsyncIterator[None]:
         """Wait for room, and occupy it during the block. Raises ``TimeoutError`` if no time remains for waiting."""
-        async with sliding_timeout(remaining_s) if remaining_s else nullcontext(), self._turn:
+        time_limit = sliding_timeout(remaining_s) if remaining_s else nullcontext()
+        async with time_limit, self._turn:
             while self._used_bytes >= WINDOW_BYTES:
                 self._released.clear()
                 await self._released.wait()
@@ -70,9 +71,13 @@ def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, messag
     With ``ASKS_PROGRESS``, the reply says so if a large transfer is under way. With ``MAY_DEFER``, each large result
     for which the link has no room is replaced by ``DEFERRED`` and its size, and the client asks for it again later.
     """
-    if isinstance(message, CommandResults) and flow == ASKS_PROGRESS and channel.is_transferring:
+    if not isinstance(message, CommandResults):
+        reply(message)
+        return
+
+    if flow == ASKS_PROGRESS and channel.is_transferring:
         message = CommandResults(message.ticket, [TRANSFERRING])
-    elif isinstance(message, CommandResults) and flow == MAY_DEFER and max(map(len, message.results)) > LARGE_BYTES:
+    elif flow == MAY_DEFER and max(map(len, message.results)) > LARGE_BYTES:
         room = WINDOW_BYTES - channel.queued_bytes(node_id)
         results = []
         for result in message.results:
@@ -117,7 +122,7 @@ class WatchSender:
             if room <= 0 and event.mod_revision != revision:
                 self._has_ended = True
                 self._reply(KeyEvents(message.watch, event.mod_revision - 1, message.events[:index]))
-                self._reply(WatchBroken(message.watch, 0))
+                self._reply(WatchBroken(message.watch, oldest=0))
                 return
             revision = event.mod_revision
             room -= len(event.value)

@@ -71,6 +71,7 @@ class ChunkWriter:
     async def _upload(self, txn: Txn, large: list[Put], timeout_s: float) -> TxnDone:
         """Store the manifests and chunks of the ``large`` writes, and then run ``txn`` with references to them."""
         while True:
+            # Step 1: store the manifests of the uploads that are new.
             uploads = [self._uploads.get(write) or _new_upload(write) for write in large]
             manifests = tuple(upload.manifest for upload in uploads if upload.write not in self._uploads)
             if manifests:
@@ -79,8 +80,12 @@ class ChunkWriter:
                 if not done.succeeded:
                     return done
                 self._uploads.update(zip(large, uploads, strict=True))
+
+            # Step 2: store the chunks.
             for upload in uploads:
                 await self._send_chunks(upload, timeout_s)
+
+            # Step 3: store the references. Then forget each upload that is finished, or whose manifest is gone.
             done = await self._store.transact(self._with_references(txn, uploads), timeout_s)
             for upload in uploads:
                 if done.succeeded or await self._store.value(upload.manifest.key, timeout_s) is None:
@@ -96,7 +101,8 @@ class ChunkWriter:
         keys = upload.reference.chunk_keys(upload.write.key)
         for number in range(upload.stored_chunks, len(keys)):
             chunk = Put(keys[number], upload.write.value[number * VALUE_BYTES : (number + 1) * VALUE_BYTES])
-            if not (await self._store.transact(Txn((upload.exists,), (chunk,)), timeout_s)).succeeded:
+            done = await self._store.transact(Txn((upload.exists,), (chunk,)), timeout_s)
+            if not done.succeeded:
                 return
             upload.stored_chunks = number + 1
 
@@ -144,6 +150,7 @@ async def collect_chunks(store: StrongStore, prefix: str) -> set[str]:
     remaining = set()
     for first in range(0, len(manifests), MANIFESTS_PER_READ):
         batch = manifests[first : first + MANIFESTS_PER_READ]
+        # A manifest's key ends with the key of its value, a space, and the id of the upload.
         keys = [(prefix + manifest.key.removeprefix(root)).rsplit(" ", 1)[0] for manifest in batch]
         done = await store.read(tuple(map(Get, keys)), TIMEOUT_S)
         for key, manifest, page in zip(keys, batch, done.answers, strict=True):
@@ -152,7 +159,9 @@ async def collect_chunks(store: StrongStore, prefix: str) -> set[str]:
             reference = reference_in(manifest.value)
             age_s = (wall_ms() - int.from_bytes(manifest.value[:TIME_BYTES])) / 1000
             is_uploading = manifest.version == UNCOMMITTED and age_s < ABANDONED_AFTER_S
-            if is_uploading or page.more or any(reference_in(item.value) == reference for item in page.items):
+            # With ``more``, the value did not fit into the answer, so its reference is unknown.
+            may_be_in_use = page.more or any(reference_in(item.value) == reference for item in page.items)
+            if is_uploading or may_be_in_use:
                 remaining.add(key)
             elif reference is not None:
                 await store.transact(_deletion(key, reference, manifest.version), TIMEOUT_S)

@@ -72,6 +72,7 @@ def missing_writes(number: int, shard: Shard, seen: Mapping[str, int]) -> dict[s
         present = shard.context.vector.get(replica_id, 0)
         if present < counter:
             loss = _loss_of(number, shard, replica_id)
+            # The copy may lack a write from before the lost range, or from after it.
             if present < loss.survived or _last_missing(shard, Dot(replica_id, counter)) > loss.last:
                 missing[replica_id] = counter
     return missing
@@ -79,8 +80,11 @@ def missing_writes(number: int, shard: Shard, seen: Mapping[str, int]) -> dict[s
 
 def _last_missing(shard: Shard, awaited: Dot) -> int:
     """The highest counter, up to that of ``awaited``, that a copy lacks. The copy must lack one."""
-    spans = shard.context.cloud.get(awaited.replica_id, ())
-    return next((first - 1 for first, last in spans if first <= awaited.counter <= last), awaited.counter)
+    # The cloud has the ranges of counters that have arrived out of order.
+    for first, last in shard.context.cloud.get(awaited.replica_id, ()):
+        if first <= awaited.counter <= last:
+            return first - 1
+    return awaited.counter
 
 
 def skip_lost_dots(number: int, shard: Shard) -> None:
@@ -101,6 +105,8 @@ def _has_disk(record: NodeRecord) -> bool:
 
 
 class _AwaitedWrite(msgspec.Struct):
+    """A writer's missing write: since when it is missing, and when to tell other nodes about it next."""
+
     counter: int
     since: float
     remind_at: float
@@ -146,7 +152,7 @@ class LostWrites:
         for number in numbers:
             self._awaited.setdefault(number, {})
         if self._watching is None and not self._is_closed:
-            self._watching = self._tasks.supervise("search for lost writes", self._run)
+            self._watching = self._tasks.supervise("search for lost writes", self._watch_loop)
 
     async def close(self) -> None:
         self._is_closed = True
@@ -159,11 +165,15 @@ class LostWrites:
         else:
             self._dead_since.pop(node_id, None)
 
-    async def _run(self) -> None:
+    async def _watch_loop(self) -> None:
         while self._awaited:
             await asyncio.sleep(CHECK_S)
-            late = {number: dots for number in list(self._awaited) if (dots := self._find_late(number))}
-            await asyncio.gather(*map(self._resolve, late, late.values()))
+            late_by_shard = {}
+            for number in list(self._awaited):
+                late = self._find_late(number)
+                if late:
+                    late_by_shard[number] = late
+            await asyncio.gather(*(self._give_up_if_lost(number, late) for number, late in late_by_shard.items()))
             self._report_overdue()
         self._watching = None
 
@@ -176,6 +186,8 @@ class LostWrites:
         use = self._store.uses[number]
         if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
             return missing_writes(number, copy.shard, seen)
+
+        # Without a whole copy, only this node's own writes concern it, except those that its present counter covers.
         machine = self._store.replicator.machine
         last = machine.last_dot(number) if machine is not None else None
         own = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
@@ -195,6 +207,8 @@ class LostWrites:
         late = {replica_id: awaited.counter for replica_id, awaited in before.items()}
         if copy is not None:
             late = missing_writes(number, copy.shard, late)
+
+        # A write that is still missing keeps its times. Any other missing write is awaited from now on.
         missing = self._missing(number)
         for replica_id, counter in missing.items():
             awaited = before[replica_id] if replica_id in late else _AwaitedWrite(counter, now, now)
@@ -221,20 +235,25 @@ class LostWrites:
 
     # -- deciding that a write is lost ---------------------------------------------------------------------------------
 
-    async def _resolve(self, number: int, late: list[Dot]) -> None:
+    async def _give_up_if_lost(self, number: int, late: list[Dot]) -> None:
         """Give up the late writes that this node may decide about, unless a node that is up still has them."""
         store = self._store
         self._remind(number, late)
         lost = [dot for dot in late if self._may_give_up(number, dot.replica_id)]
         if not lost:
             return
+
+        # Fetch everything from the nodes that could have the writes. If those nodes change meanwhile, try again later.
         use = store.uses[number]
         await store.readable(use)
         holders = self._holders(number, lost)
-        if not await store.replicator.confirm_merged(number, holders) or holders != self._holders(number, lost):
+        is_merged = await store.replicator.confirm_merged(number, holders)
+        if not is_merged or holders != self._holders(number, lost):
             return
+
         shard = store.shard(use)
-        for replica_id, counter in missing_writes(number, shard, {dot.replica_id: dot.counter for dot in lost}).items():
+        still_missing = missing_writes(number, shard, {dot.replica_id: dot.counter for dot in lost})
+        for replica_id, counter in still_missing.items():
             if self._may_give_up(number, replica_id):
                 self._give_up(number, shard, Dot(replica_id, counter))
 
@@ -280,7 +299,8 @@ class LostWrites:
         node = self._members.get(writer)
         is_long_missing = now - self._awaited[number][replica_id].since >= LOST_WRITE_S
         if node is None:
-            return is_long_missing and (now >= self._knows_absent_at or not is_id_of_disk(replica_id))
+            may_return_with_disk = now < self._knows_absent_at and is_id_of_disk(replica_id)
+            return is_long_missing and not may_return_with_disk
         if node.is_expelled:
             return True
         if _has_disk(node.record):
@@ -325,6 +345,7 @@ class LostWrites:
             shard.join_context(CausalContext({dot.replica_id: last}))
         store.wrote(store.uses[number], key)
         store.replicator.wake_waiters()
+
         if not missing_writes(number, shard, {dot.replica_id: dot.counter}):
             del self._awaited[number][dot.replica_id]
             writer = writer_of(dot.replica_id)

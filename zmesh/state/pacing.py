@@ -81,36 +81,44 @@ class StatePacer:
 
     def must_yield(self, target: Target, *, is_write: bool) -> bool:
         """Record an operation, and return whether to ``pause`` before it. Raises ``UsageError`` on another thread."""
+        # A loop that keeps writing one target takes this shortcut.
         now = self._clock()
         if target is self._repeated_write and now < self._repeat_until and is_write:
             return False
         self._repeated_write = None
+
         task_id = id(asyncio.current_task(self._loop))
         turn = self._turn
         if turn is None or turn.task_id != task_id:
             self._thread.check()
             turn = _Turn(task_id, now, is_write)
             self._begin_turn(turn)
+
         is_due = False
         # A new run begins. Yielding is safe before a run of reads, but not between reads and the following writes.
         if is_write != turn.is_writing:
             is_due = not is_write and now - turn.began_at >= YIELD_AFTER_S
             turn.begin_run(now, is_write)
         turn.run_length += 1
+
         # The first target that occurs twice probably marks the start of the program's loop body.
         if target not in turn.targets:
             turn.targets.add(target)
         elif turn.loop_start is None:
             turn.loop_start = target
+
         run_s = now - turn.run_began_at
         # A long run yields at the start of its loop body. After ``LONG_RUN_S``, it may yield anywhere.
         if run_s >= YIELD_AFTER_S:
-            is_due = target == turn.loop_start or (run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN)
+            may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
+            is_due = target == turn.loop_start or may_yield_anywhere
         elif is_write and turn.loop_start is not None:
             self._repeated_write = target
             self._repeat_until = turn.run_began_at + YIELD_AFTER_S
         if not is_due or _is_short_handler(turn, now):
             return False
+
+        # The task yields, before or after this operation. The search for the start of its loop begins again.
         self.must_yield_after_write = is_write and len(turn.targets) == 1
         turn.targets = {target}
         turn.loop_start = None

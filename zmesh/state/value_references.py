@@ -156,6 +156,7 @@ class SnapshotPacker:
             references[position] = value.number, value.size, value.digest
             return b""
 
+        # ``piece`` gets references in place of its large values. ``stored`` gets b"" there, and lists the references.
         stored = piece
         if piece.answers or max([len(item.value) for item in piece.items], default=0) > MAX_INLINE_BYTES:
             piece = _map_values(piece, lambda _, value: self._values.add(value, new_values))
@@ -176,7 +177,8 @@ class SnapshotPacker:
             if new_values:
                 values |= new_values
                 self.changed.append(piece)
-            if piece.is_last or self.size_bytes >= end or sum(map(len, values.values())) >= BATCH_BYTES:
+            is_full = self.size_bytes >= end or sum(map(len, values.values())) >= BATCH_BYTES
+            if piece.is_last or is_full:
                 yield pieces, values
                 pieces = []
                 values = {}

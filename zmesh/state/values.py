@@ -353,6 +353,8 @@ class Versioned:
         """
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
+
+        # Find the values to replace: those that ``clock`` covers, or all if it is None, and the writer's ``own``.
         present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
         clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
@@ -364,8 +366,10 @@ class Versioned:
             if shard.replica_id in clock:  # A counter that the program has raised would hide this write itself.
                 clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
             own = self._earlier_writes(node, state, present)
-            if sum(not (crdt_values.covers(clock, item.dot) or item.dot in own) for item in present) >= MAX_SIBLINGS:
+            kept = [item for item in present if not (crdt_values.covers(clock, item.dot) or item.dot in own)]
+            if len(kept) >= MAX_SIBLINGS:
                 raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
+
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
@@ -390,18 +394,22 @@ class Versioned:
         if isinstance(basis, ReadClock):
             last = basis.written.get((node, state.agent_id))
             return [] if last is None else [last]
-        return [
-            item.dot
-            for item in present
-            if writer_of(item.dot.replica_id) == node
-            and (state.agent_id or _is_counted_up(basis, item))
-            and self._state_of(state.state_id, item).agent_id == state.agent_id
+
+        earlier = []
+        for item in present:
+            if writer_of(item.dot.replica_id) != node:
+                continue
+            if not state.agent_id and not _is_later_by_user_entries(basis, item):
+                continue
+            if self._state_of(state.state_id, item).agent_id != state.agent_id:
+                continue
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
-            and (
-                not basis
-                or all(crdt_values.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock)
+            has_unseen_writes = basis and not all(
+                crdt_values.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock
             )
-        ]
+            if not has_unseen_writes:
+                earlier.append(item.dot)
+        return earlier
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
         """All concurrent values, the latest last."""
@@ -460,7 +468,7 @@ def is_replica_id(name: str) -> bool:
     return "~" in name
 
 
-def _is_counted_up(clock: dict[str, int], item: CrdtItem) -> bool:
+def _is_later_by_user_entries(clock: dict[str, int], item: CrdtItem) -> bool:
     """Whether ``clock`` is later than the item's clock, judging only by the entries that the program maintains."""
     steps = [clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)]
     return any(steps) and min(steps) >= 0
@@ -504,7 +512,9 @@ class Document:
         self._following: asyncio.Task[None] | None = None
         # If an error has ended that task, it is raised at the end of the block.
         self._refusal: NetworkError | None = None
+        # The document already has the updates with these dots.
         self._seen: dict[Dot, None] = {}
+        # This is true while stored updates are applied, so that they are not shared again.
         self._is_applying = False
         # This holds a change that was too large to share, merged with all later ones, which depend on it.
         self._unshared = b""
@@ -530,7 +540,7 @@ class Document:
         except BaseException:
             self._doc = None  # The document can be opened again.
             raise
-        self._subscription = doc.observe(self._changed)
+        self._subscription = doc.observe(self._share_change)
         self._following = self._store.tasks.supervise(f"document {self.key}", partial(self._follow, doc))
         return doc
 
@@ -581,7 +591,7 @@ class Document:
             self._is_applying = False
         self._seen = dict.fromkeys(updates)
 
-    def _changed(self, event: Any) -> None:
+    def _share_change(self, event: Any) -> None:
         """Share a change of the document, unless ``_apply`` has made it."""
         if self._is_applying:
             return

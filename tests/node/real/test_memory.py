@@ -15,7 +15,7 @@ BOUNDED = {
     *("RulingExchange.digests", "Rulings._members", "SelfState.seeds"),  # by a fixed limit
     "GroupRequests._lost",  # pruned when the next node is lost
     "MeshInventory._to_ask",  # a late notice stays until the next exchange
-    "ReplicaHost._home",  # mirrors the home directory
+    "ReplicaHost._storage_by_node",  # mirrors the home directory
 }
 
 

@@ -145,7 +145,7 @@ class MultiRegister(Shared[list[T]]):
         await self._backend.put(b"", self._encode(value), ttl_s)
 
     def _typed(self, plain: Any) -> list[T]:
-        return [self._codec.from_plain(each) for each in plain]
+        return [self._codec.from_plain(value) for value in plain]
 
 
 @exported_from("zmesh")
@@ -170,7 +170,8 @@ class SharedSet(Shared[list[T]]):
 
     async def discard(self, element: T) -> None:
         """Remove an element. An ``add`` that has not reached this node yet stays in force."""
-        for name in await self._stored_forms(element) or [self._encode(element)]:
+        names = await self._stored_forms(element) or [self._encode(element)]
+        for name in names:
             await self._backend.discard(name)
 
     async def contains(self, element: T) -> bool:
@@ -184,10 +185,12 @@ class SharedSet(Shared[list[T]]):
             return []
         wanted = codec.from_plain(codec.to_plain(element))
         stored = await self._backend.read()
-        return [encode_value(each) for each in stored if codec.are_equal(codec.from_plain(each), wanted)]
+        return [encode_value(plain) for plain in stored if codec.are_equal(codec.from_plain(plain), wanted)]
 
     def _typed(self, plain: Any) -> list[T]:
-        return list({self._encode(each): each for each in map(self._codec.from_plain, plain)}.values())
+        # An element may be stored in several forms, and must appear only once.
+        by_encoding = {self._encode(element): element for element in map(self._codec.from_plain, plain)}
+        return list(by_encoding.values())
 
 
 @exported_from("zmesh")
@@ -217,7 +220,7 @@ class SharedMap(Shared[dict[str, T]]):
         await self._backend.discard(_name_of(field))
 
     def _typed(self, plain: Any) -> dict[str, T]:
-        return {field: self._codec.from_plain(each) for field, each in plain.items()}
+        return {field: self._codec.from_plain(value) for field, value in plain.items()}
 
 
 def _name_of(field: str) -> bytes:

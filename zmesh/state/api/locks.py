@@ -190,7 +190,9 @@ class Lock:
         await self._release(may_raise=True)
 
     async def _release(self, *, may_raise: bool) -> None:
-        if await self._backend.release() or not self._prefix.startswith((LOCK, LEADER)):
+        was_held = await self._backend.release()
+        # Only the loss of a user's lock or election is reported here, and not that of zmesh's own locks.
+        if was_held or not self._prefix.startswith((LOCK, LEADER)):
             return
         advice = self._backend.why_denied() or "raise ttl_s, or protect the work with the fencing token"
         reason = (

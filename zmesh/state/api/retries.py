@@ -104,7 +104,8 @@ class RetryQueue:
             with self._mutex:
                 earlier = [self._last_writers[key] for key in conflict.reads if key in self._last_writers]
                 self._last_writers.update(dict.fromkeys(conflict.writes, retry))
-            if not await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s):
+            is_in_order = await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s)
+            if not is_in_order:
                 retry.releases_all = True
                 retry.finished.set()
             retry.started.set()
@@ -125,6 +126,7 @@ async def _wait_for_all(retries: list[_QueuedRetry], timeout_s: float) -> bool:
     """Wait for these retries to finish. Returns False if the order is abandoned."""
     for retry in retries:
         await retry.started.wait(None)
-        if not await retry.finished.wait(timeout_s) or retry.releases_all:
+        has_finished = await retry.finished.wait(timeout_s)
+        if not has_finished or retry.releases_all:
             return False
     return True

@@ -115,7 +115,9 @@ class StrongValue(Generic[B]):
 
     async def delete(self, *, fence: Fence | None = None) -> bool:
         """Delete the key, and return whether it existed. Raises ``LockLost`` if the lock of ``fence`` is lost."""
-        return (await self._change((), Delete(self.key), fence)).answers[0] != 0
+        done = await self._change((), Delete(self.key), fence)
+        deleted_version = done.answers[0]
+        return deleted_version != 0
 
     async def compare_and_set(self, expected: B | None, value: B | None, *, fence: Fence | None = None) -> bool:
         """Write a value only if the current value equals ``expected``, and return whether it was written.
@@ -133,29 +135,37 @@ class StrongValue(Generic[B]):
         if expected is None:
             is_absent = Compare(self.key, CompareTarget.VERSION, Relation.EQUAL, 0)
             return (await self._change((is_absent,), operation, fence)).succeeded
+
+        # First let the store compare the bytes.
         deadline = self._backend.clock() + self._timeout_s
         data = self._encode(expected)
         is_equal = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
         if needs_chunks(data):
             # The store cannot compare a value in chunks. This condition is never true, so only the fence is checked.
             is_equal = Compare(self.key, CompareTarget.VERSION, Relation.LESS, 0)
-        if (await self._change((is_equal,), operation, fence)).succeeded:
+        done = await self._change((is_equal,), operation, fence)
+        if done.succeeded:
             return True
         if self._codec is UNTYPED and not needs_chunks(data):
             return False
-        # The store compares bytes. An equal value may have other bytes, such as JSON with spaces.
+
+        # An equal value may have other bytes, such as JSON with spaces. So compare the decoded value here, and write
+        # only if the key has not changed since it was read.
         is_late = False
-        while (item := await self.item()) and self._codec.are_equal(self._convert(item.value), expected):
+        while True:
+            item = await self.item()
+            if item is None or not self._codec.are_equal(self._convert(item.value), expected):
+                return False
             if is_late:
                 with marking_user_timeout(self._timeout_s):
                     raise MinorityPartition(
                         f"compare_and_set of {self.key!r} did not finish within {self._timeout_s:g} s, because others "
                         "keep rewriting the key; nothing was changed: try again"
                     )
-            if (await self._change((_is_unchanged(item),), operation, fence)).succeeded:
+            done = await self._change((_is_unchanged(item),), operation, fence)
+            if done.succeeded:
                 return True
             is_late = self._backend.clock() >= deadline
-        return False
 
     async def _change(
         self, compares: tuple[Compare, ...], operation: Put | Delete, fence: Fence | None, ttl_s: float | None = None
@@ -210,13 +220,13 @@ class Transaction:
         self._timeout_s = timeout_s
         self._seen: dict[str, KeyValue | None] = {}
         self._written: dict[str, bytes | None] = {}
-        # If the function reads a key and then writes it outside the transaction, the commit must fail. Such a run is
-        # called *spoilt*, and this is the name of that key.
-        self._spoilt = ""
+        # If the function reads a key and then writes it outside the transaction, the commit must fail. This is the
+        # name of that key, or "".
+        self._self_conflict_key = ""
 
     def _record_writes(self, keys: Iterable[str]) -> None:
         """Record that the function wrote these keys without this transaction."""
-        self._spoilt = next((key for key in keys if key in self._seen), self._spoilt)
+        self._self_conflict_key = next((key for key in keys if key in self._seen), self._self_conflict_key)
 
     @overload
     async def get(self, key: str, kind: type[B] | None = None) -> B | None: ...
@@ -260,6 +270,7 @@ class Transaction:
         except NetworkError:
             raise
         except Exception:
+            # If a key has changed, the function may have failed on inconsistent reads, and gets another attempt.
             if await self.is_current():
                 raise
         else:
@@ -276,7 +287,7 @@ class Transaction:
 
 RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
 # A transaction fails after this many successive runs in which its function has made its own commit impossible.
-MAX_SPOILT: Final = 5
+MAX_SELF_CONFLICTS: Final = 5
 
 
 def _record_writes(keys: Iterable[str]) -> None:
@@ -308,7 +319,7 @@ async def transact(
     An exception of the function is also raised only if nothing has changed: the function may have read one key before a
     change by others, and the next key after it.
     """
-    spoilt_runs = 0
+    self_conflicts = 0
     conflict = None
     while True:
         transaction = Transaction(client, timeout_s, codec_for)
@@ -321,11 +332,11 @@ async def transact(
         if not isinstance(outcome, Conflict):
             return outcome
         conflict = outcome
-        spoilt_runs = spoilt_runs + 1 if transaction._spoilt else 0
-        if spoilt_runs == MAX_SPOILT:
+        self_conflicts = self_conflicts + 1 if transaction._self_conflict_key else 0
+        if self_conflicts == MAX_SELF_CONFLICTS:
             raise UsageError(
-                f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
-                "key outside the transaction. Write it with transaction.put(...)"
+                f"this transaction can never commit: its function reads {transaction._self_conflict_key!r}, and then "
+                "writes that key outside the transaction. Write it with transaction.put(...)"
             )
 
 

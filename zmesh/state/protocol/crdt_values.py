@@ -124,22 +124,25 @@ def put_versioned(
     kept = []
     if seen is not None:
         kept = [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
+
     # The new version must be higher than any version that the writer has read. Suppose that the writer read version 3,
     # and someone else then replaced it with version 4. Only version 4 is left to compare with, and it is in ``kept``.
     # So the values in ``kept`` count too, unless the writer has read nothing.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
-    present = [item for item in present if item.dot not in kept]
-    clock = clock_of(present)
+
+    replaced_items = [item for item in present if item.dot not in kept]
+    clock = clock_of(replaced_items)
     # Readers treat every write that ``clock`` includes as overwritten. The writes in ``kept`` must stay visible, so
     # lower the clock to exclude them.
     for dot in kept:
-        if covers(clock, dot) and not _is_seen(dot, present):
+        if covers(clock, dot) and not _is_seen(dot, replaced_items):
             clock[dot.replica_id] = dot.counter - 1
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))
+
     nonzero_entries = filter(itemgetter(1), clock.items())
     dots = tuple(starmap(Dot, sorted(nonzero_entries)))
-    replaced = [item.dot for item in present]
+    replaced = [item.dot for item in replaced_items]
     return shard.write(key, replaced, ItemKind.VERSIONED, name, value, stamp, expires_ms, version, dots)
 
 

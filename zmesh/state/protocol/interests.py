@@ -66,15 +66,24 @@ class ShardScope(Struct, array_like=True, frozen=True, gc=False):
         """Return the replica ids that this scope selects: the listed ones, and the writers of the needed items."""
         writers = dict.fromkeys(self.replica_ids)
         for key, name in self.needs:
-            for items in (shard.items(key),) if name is None else (shard.part(key, kind, name) for kind in ItemKind):
-                writers |= {dot.replica_id: None for dot in items}
+            if name is None:
+                writers |= {dot.replica_id: None for dot in shard.items(key)}
+                continue
+            # A need does not say which kind of CRDT the name belongs to.
+            for kind in ItemKind:
+                writers |= {dot.replica_id: None for dot in shard.part(key, kind, name)}
         return writers
 
 
 def needs_in_scope(needs: Iterable[Need]) -> tuple[Need, ...]:
     """Sort the needs and remove duplicates. A need with a very long name is widened to its whole key."""
-    short = {(key, None if name is not None and len(name) > MAX_NAME_BYTES else name) for key, name in needs}
-    return tuple(sorted(short, key=repr))
+    unique: dict[Need, None] = {}
+    for key, name in needs:
+        is_too_long = name is not None and len(name) > MAX_NAME_BYTES
+        need = (key, None) if is_too_long else (key, name)
+        unique[need] = None
+    # None and bytes cannot be compared, and any fixed order will do.
+    return tuple(sorted(unique, key=repr))
 
 
 def _interests_met_by(change: KeyDelta) -> Iterator[int]:
@@ -89,6 +98,7 @@ class ShardObservers:
 
     def __init__(self) -> None:
         self._interests: dict[str, Interests] = {}
+        # This is the reverse index, from an interest to the observers that have it.
         self._nodes: dict[int, dict[str, None]] = {}
         # These are the committed changes that each observer has yet to be sent.
         self.unsent: dict[str, list[KeyDelta]] = {}
@@ -107,7 +117,8 @@ class ShardObservers:
         if node not in self._interests or self._interests[node] != interests:
             self._unindex(node)
             self._interests[node] = interests
-            for interest in _EVERYTHING if interests is None else sorted(interests):
+            index_keys = _EVERYTHING if interests is None else sorted(interests)
+            for interest in index_keys:
                 self._nodes.setdefault(interest, {})[node] = None
 
     def gets_everything(self, node: str) -> bool:
@@ -119,7 +130,8 @@ class ShardObservers:
 
     def _unindex(self, node: str) -> None:
         interests = self._interests.pop(node, ())
-        for interest in _EVERYTHING if interests is None else sorted(interests):
+        index_keys = _EVERYTHING if interests is None else sorted(interests)
+        for interest in index_keys:
             del self._nodes[interest][node]
             if not self._nodes[interest]:
                 del self._nodes[interest]
@@ -127,6 +139,7 @@ class ShardObservers:
     def queue(self, source: str, change: KeyDelta) -> None:
         """Add a change to ``unsent`` for each interested observer, except the one that it came from."""
         met = dict.fromkeys(_interests_met_by(change))
-        for node in dict.fromkeys(node for interest in met for node in self._nodes.get(interest, ())):
+        interested = dict.fromkeys(node for interest in met for node in self._nodes.get(interest, ()))
+        for node in interested:
             if node != source:
                 self.unsent.setdefault(node, []).append(change)

@@ -118,7 +118,7 @@ def encode_command(command: Command) -> bytes:
         data = _encode(command)
         decode_command(data)
     except (ProtocolViolation, UnicodeEncodeError) as error:
-        _explain(command)
+        _check_limits(command)
         raise UsageError(f"invalid Raft store command: {error}") from None
     return data
 
@@ -165,14 +165,15 @@ def decode_reads(data: bytes) -> tuple[Read, ...]:
 
 def _check_operands(compares: tuple[Compare, ...]) -> None:
     for compare in compares:
-        if (compare.target is CompareTarget.VALUE) is not isinstance(compare.operand, bytes):
+        needs_bytes = compare.target is CompareTarget.VALUE
+        if isinstance(compare.operand, bytes) != needs_bytes:
             wrong = (
                 f"a transaction cannot compare a key's {compare.target.name} with a {type(compare.operand).__name__}"
             )
             raise ProtocolViolation("malformed_strong", wrong)
 
 
-def _explain(command: Command) -> None:
+def _check_limits(command: Command) -> None:
     """Raise ``MessageTooLarge`` or ``UsageError`` if the command exceeds a limit, and name that limit."""
     inner = command.command if isinstance(command, SessionCommand) else command
     if isinstance(inner, GrantLease) and not 1 <= inner.ttl_ms <= MAX_TTL_MS:
@@ -182,12 +183,12 @@ def _explain(command: Command) -> None:
             if len(operations) > MAX_OPERATIONS:
                 raise UsageError(f"the transaction has {len(operations)} operations, but the limit is {MAX_OPERATIONS}")
         for operation in (*inner.compares, *inner.then, *inner.else_):
-            _explain_operation(operation)
+            _check_operation_limits(operation)
     if (size := len(_encode(command))) > COMMAND_BYTES:
         raise MessageTooLarge(f"a transaction of {size} bytes exceeds the limit of {COMMAND_BYTES} bytes: split it")
 
 
-def _explain_operation(operation: Compare | Operation) -> None:
+def _check_operation_limits(operation: Compare | Operation) -> None:
     key = operation.prefix if isinstance(operation, Range) else operation.key
     if not key and not isinstance(operation, Range):
         raise UsageError("a key must not be empty")

@@ -376,9 +376,12 @@ class KeyValueStore:
                 succeeded = False
                 break
         operations = txn.then if succeeded else txn.else_
+
+        # Check the leases first, so that a refused transaction changes nothing.
         for operation in operations:
             if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
                 return CommandRefused(CommandRefusalReason.NO_LEASE)
+
         revision = items.revision + 1
         room = ANSWER_BYTES
         answers: list[int | ReadResult] = []
@@ -459,6 +462,7 @@ class Lease:
     def forget_answers(self, answered: int) -> None:
         if answered <= self.answered:
             return
+        # Loop over the stored answers or over the confirmed numbers, whichever are fewer.
         if answered - self.answered > len(self.answers):
             self.answers = {number: answer for number, answer in self.answers.items() if number >= answered}
         else:
@@ -544,6 +548,7 @@ class Items:
         return before.version
 
     def _attach(self, key: str, from_lease: int, to_lease: int) -> None:
+        """Move a key from one lease to another. 0 stands for no lease."""
         if from_lease:
             keys = self.attached[from_lease]
             del keys[key]
@@ -609,9 +614,12 @@ _RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
 
 def holds(compare: Compare, item: KeyValue | None) -> bool:
     """Whether a comparison is true for a key with the state ``item`` (None: absent)."""
+    relation = _RELATIONS[compare.relation]
     if item is not None:
-        return _RELATIONS[compare.relation](_FIELDS[compare.target](item), compare.operand)
-    return compare.target is not CompareTarget.VALUE and _RELATIONS[compare.relation](0, compare.operand)
+        actual = _FIELDS[compare.target](item)
+        return relation(actual, compare.operand)
+    # An absent key has no value, and all its numbers are 0.
+    return compare.target is not CompareTarget.VALUE and relation(0, compare.operand)
 
 
 # A block that reaches this size is split in half.
@@ -666,6 +674,7 @@ class OrderedKeys:
             start = after
             find = bisect_right
         number = max(0, bisect_right(self._firsts, start) - 1)
+        # Only the first block needs a search. The slice is empty if there are no keys at all.
         for block in self._blocks[number : number + 1]:
             for key in block[find(block, start) :]:
                 if not key.startswith(prefix):
@@ -780,10 +789,13 @@ class EventHistory:
         """The changes of a key, or of the keys with a prefix, from this revision on. Older events are not looked at."""
         if revision < self.oldest:
             return Compacted(self.oldest)
+
+        # Rebuild the index once scans have wasted as much time as that takes.
         if self._searched > SEARCHED_EVENTS and self._events:
             self._by_key = sorted([(event.key, position, event) for position, event in enumerate(self._events)])
             self._sorted_to = self._events[-1].mod_revision
             self._searched = 0
+
         found = []
         # Scan the events that are newer than the index. Older events are then looked up in the index.
         first = max(revision, self._sorted_to + 1)
@@ -871,6 +883,7 @@ class StoreSnapshot(Struct, frozen=True):
 
     def pieces(self) -> Iterator[Piece]:
         """The whole state in order: leases, answers, keys. There is at least one piece."""
+        # These lists collect the leases, answers and keys of the next piece.
         parts: tuple[list[Any], ...] = ([], [], [])
         size = count = number = 0
         whole: tuple[Iterable[LeaseState | SessionAnswer | KeyValue], ...] = self.leases, self.answers, self.items

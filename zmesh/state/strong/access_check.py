@@ -2,6 +2,9 @@
 
 The replica that receives a request enforces the policy. The sending node runs the same check first, so that a forbidden
 request fails without a round trip.
+
+The policy speaks of *acts* on names, such as taking the lock NAME or calling the function NAME, but the store knows
+only keys. Most of this module therefore translates an access to a key into the act that it stands for.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
 # Callers may set a job's status only to queued or cancelled. These are the first bytes of those two statuses.
 CALLERS_STATES: Final = (b"q", b"c")
 
+# A permission that a request needs: an act, and the name or key that it applies to.
 Need = tuple[Act, str]
 # This is the permission to change where shared state is stored. Nodes that may read and write all keys have it.
 PLACING: Final = (Act.WRITE, ANYTHING)
@@ -78,7 +82,7 @@ class StrongAccessCheck:
     def check(self, txn: Txn) -> None:
         """Raise ``Refused`` unless the policy allows this node to run the transaction."""
         if self._access.policy is not None:
-            for act, target in self._to_check(self._own, needs_of(txn)):
+            for act, target in self._needs_to_check(self._own, needs_of(txn)):
                 self._access.check(act, target)
             for put in puts_of(txn):
                 self._access.check_sealed(put.key, put.value)
@@ -87,26 +91,37 @@ class StrongAccessCheck:
         """Whether the policy allows a node's request. None means "not known yet": the node should retry."""
         if self._access.policy is None:
             return True
-        if not all(self._access.may_write_value(node_id, put.key, put.value) for put in self._to_seal(message)):
+        if not all(
+            self._access.may_write_value(node_id, put.key, put.value)
+            for put in self._puts_to_check_for_encryption(message)
+        ):
             return False
-        if self._misnames_caller(node_id, message):
+        if self._forges_caller(node_id, message):
             return False
-        needs = self._to_check(node_id, self._needs_of_message(message))
+        needs = self._needs_to_check(node_id, self._needs_of_message(message))
         verdicts = {self._access.may(node_id, *need) for need in needs}
         if False in verdicts:
             return False
         return None if None in verdicts else True
 
-    def _misnames_caller(self, node_id: str, message: StrongMessage) -> bool:
+    def _forges_caller(self, node_id: str, message: StrongMessage) -> bool:
         """Whether a request forges a job's caller, by storing the job's arguments under another node's name."""
         if not isinstance(message, SubmitCommands) or self._access.enforced is None:
             return False
-        for command in (decode(data) for data in message.commands if JOBS.encode() in data):
+        for data in message.commands:
+            if JOBS.encode() not in data:
+                continue
+            command = decode(data)
             inner = command.command if isinstance(command, SessionCommand) else command
-            operations = (*inner.then, *inner.else_) if isinstance(inner, Txn) else ()
-            for put in (each for each in operations if isinstance(each, Put) and each.key.startswith(JOBS)):
-                if data_name(put.key) == JOB_ARGUMENTS and caller_of(put.value)[0] != node_id:
-                    return True
+            if not isinstance(inner, Txn):
+                continue
+            for operation in (*inner.then, *inner.else_):
+                if not isinstance(operation, Put):
+                    continue
+                if operation.key.startswith(JOBS) and data_name(operation.key) == JOB_ARGUMENTS:
+                    caller, _ = caller_of(operation.value)
+                    if caller != node_id:
+                        return True
         return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
@@ -121,13 +136,17 @@ class StrongAccessCheck:
 
     def _may_renew(self, node_id: str, lease: int) -> bool:
         held = dict.fromkeys(
-            need for key in self._keys_of(lease) if key.startswith((*LOCKS, JOBS)) for need in _need(Act.WRITE, key)
+            need
+            for key in self._keys_of(lease)
+            if key.startswith((*LOCKS, JOBS))
+            for need in _needs_of_key(Act.WRITE, key)
         )
         if node_id == self._own:
             return all(self._access.may_here(*need) for need in held)
+        # A node whose rights are not known yet (None) keeps its lease.
         return all(self._access.may(node_id, *need) is not False for need in held)
 
-    def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
+    def _needs_to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """Yield the permissions in ``needs`` that must be checked against the policy, without duplicates.
 
         The Raft store skips two checks:
@@ -148,16 +167,16 @@ class StrongAccessCheck:
 
     def explain(self, node_id: str, message: StrongMessage) -> str:
         """Explain why a request was refused, usually by naming the first missing permission."""
-        for put in self._to_seal(message):
+        for put in self._puts_to_check_for_encryption(message):
             if not self._access.may_hold(put.key, put.value):
                 return explain_unsealed(put.key)
-        if self._misnames_caller(node_id, message):
+        if self._forges_caller(node_id, message):
             return f"the node {node_id} may only spawn jobs with itself as the caller"
-        needs = self._to_check(node_id, self._needs_of_message(message))
+        needs = self._needs_to_check(node_id, self._needs_of_message(message))
         missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
         return self._access.explain(node_id, *missing)
 
-    def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
+    def _puts_to_check_for_encryption(self, message: StrongMessage) -> Iterator[Put]:
         """Yield the writes in ``message`` that must be checked for encryption, if any policy requires encryption."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
@@ -185,7 +204,7 @@ class StrongAccessCheck:
         elif isinstance(inner, RevokeLease):
             # Revoking a lease deletes the keys attached to it, so the node needs write access to each key.
             for key in self._keys_of(inner.lease):
-                yield from _need(Act.WRITE, key)
+                yield from _needs_of_key(Act.WRITE, key)
 
 
 def puts_of(txn: Txn) -> Iterator[Put]:
@@ -216,41 +235,50 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
             if owner := owner_of(operation.key):
                 yield from _needs_of_operations([Put(owner, b"")])
             elif isinstance(operation, Put) and operation.key.startswith(JOBS):
-                yield from _need_of_job(Act.WRITE, operation.key, None if operation.lease else operation.value)
+                unleased_value = None if operation.lease else operation.value
+                yield from _needs_of_job_key(Act.WRITE, operation.key, unleased_value)
             else:
-                yield from _need(Act.WRITE, operation.key)
+                yield from _needs_of_key(Act.WRITE, operation.key)
         elif isinstance(operation, Range) and operation.prefix.startswith(STATE_CHUNKS):
             yield Act.READ, ANYTHING
         elif isinstance(operation, Range):
-            yield from _need(Act.READ, operation.prefix, is_prefix=True)
+            yield from _needs_of_key(Act.READ, operation.prefix, is_prefix=True)
         elif operation.key not in written:
-            yield from _need(Act.READ, owner_of(operation.key) or operation.key)
+            yield from _needs_of_key(Act.READ, owner_of(operation.key) or operation.key)
 
 
-def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
+def _needs_of_key(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
     """Yield the permission needed to access ``key``.
 
     With ``is_prefix``, the permission must cover all keys that start with ``key``. A policy cannot match part of a
     word, so the prefix "rooms/ha" needs access to all of "rooms/".
     """
-    if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
-        yield from _need_of_job(act, key, None)
+    # The keys of jobs need a permission for their function. A prefix that can match the jobs of several functions needs
+    # permission to read everything.
+    is_job_key = key.startswith(JOBS)
+    if is_job_key and (not is_prefix or "/" in key.removeprefix(JOBS)):
+        yield from _needs_of_job_key(act, key, None)
         return
-    if is_prefix and key and (JOBS.startswith(key) or key.startswith(JOBS)):
-        # This prefix can match the jobs of several functions, so it needs permission to read everything.
+    if is_job_key or (is_prefix and key and JOBS.startswith(key)):
         yield Act.READ, ANYTHING
         return
+
+    # Locks need a permission for their name. The locations of keyed agents are written by hosts, and read by callers.
     for locks in LOCKS:
         if key.startswith(locks):
             name, _, remainder = key.removeprefix(locks).partition("/")
             if locks == WORK and name and remainder.partition("/")[0] in KEYED_TABLE:
-                yield Act.OFFER if act is Act.WRITE else Act.ASK, name
+                needed_act = Act.OFFER if act is Act.WRITE else Act.ASK
+                yield needed_act, name
             else:
                 yield Act.LOCK, name or ANYTHING
             return
+
     if key.startswith(VOTERS_PREFIX) and act is Act.WRITE:
         yield Act.ADMINISTER, ANYTHING
         return
+
+    # The record of a key's writer is treated like that key. Any node may read the remaining internal keys.
     key = key.removeprefix(WRITER_PREFIX)
     if key.startswith(RESERVED_KEYS):
         if act is Act.WRITE:
@@ -261,7 +289,7 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
         yield act, key
 
 
-def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
+def _needs_of_job_key(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     """Yield the permission that is needed to access a job's key.
 
     Permission to call a function (``ASK``) covers what callers do with its jobs, such as spawning, reading and
@@ -274,18 +302,21 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
         # Keys under "~job//" list the functions that have jobs. Reading them needs no permission, because the registry
         # shows function names to every node anyway.
         if act is Act.WRITE:
-            yield Act.ASK if value == b"" else Act.OFFER, remainder or ANYTHING
+            needed_act = Act.ASK if value == b"" else Act.OFFER
+            yield needed_act, remainder or ANYTHING
         return
+
     if act is not Act.WRITE:
-        is_callers = True
+        is_open_to_callers = True
     elif value is None:
-        is_callers = remainder.startswith(("live/job/", "ended/"))
+        is_open_to_callers = remainder.startswith(("live/job/", "ended/"))
     elif remainder.startswith("status/"):
-        is_callers = value.startswith(CALLERS_STATES)
+        is_open_to_callers = value.startswith(CALLERS_STATES)
     else:
         data = data_name(key)
-        is_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
-    yield Act.ASK if is_callers else Act.OFFER, name
+        is_open_to_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
+    needed_act = Act.ASK if is_open_to_callers else Act.OFFER
+    yield needed_act, name
 
 
 def data_name(key: str) -> str:

@@ -68,8 +68,16 @@ def explain_locked(member: str, holder: str) -> str:
 class QuorumMonitor:
     """Tracks whether a majority of the voters is up, so that calls fail fast if not. Used on the event loop's thread.
 
-    The leader names the voters in its record. A node that doubts the store sends it an empty read, and calls it absent
-    only if that fails: its list may be out of date, and the leader may reach voters that it does not reach itself.
+    The monitor works in three steps:
+
+    1. It learns who the voters are. The best sources are this node's own replica and the leader's record. Until it has
+       either, it uses a list that an earlier process has saved, or that another node reports (``hear``).
+    2. It compares the voters with the nodes that the registry shows as up (``missing``).
+    3. If too many voters seem to be down, it sends a *check*, which is an empty read. The store counts as absent only
+       if the check fails, because the list may be out of date, and the leader may reach voters that this node cannot.
+
+    The store is also absent if it has had no leader for long, or if its voters are up but cannot open their files.
+    ``reconcile`` drives these steps, and ``absence`` has the result.
     """
 
     def __init__(
@@ -99,21 +107,27 @@ class QuorumMonitor:
         self._tasks = tasks
         self._check = check
         self._is_leaderless = is_leaderless
-        self._began_at = clock()
+        self._started_at = clock()
+
         # This is true while ``voters`` comes from an earlier process, or from a node that is no member.
         self._are_voters_unconfirmed = True
-        self._saved: Sequence[str] = ()
+        # The voters are saved in ``memory`` for this node's next start.
+        self._saved_voters: Sequence[str] = ()
         self._saving: asyncio.Task[None] | None = None
+
         # Each member that this node knows maps to the time when it was last up.
         self._seen_at: dict[str, float] = {}
         # These members were up at the last ``reconcile``.
         self._members_before: list[str] = []
         # The members or the voters last changed at this time.
-        self._changed_at = self._began_at
-        self._has_check_failed = False
+        self._changed_at = self._started_at
         self._has_seen_leader = False
-        self._check_at = 0.0
+
+        # One check runs at a time. Its failure counts until the leader answers, or enough voters are up again.
         self._is_checking = False
+        self._has_check_failed = False
+        self._next_check_at = 0.0
+
         # Since this time, the voters have been up, but too few of them have opened their replicas.
         self._unopened_since = inf
 
@@ -121,7 +135,7 @@ class QuorumMonitor:
         # Without the saved list, errors only name fewer machines until this node meets a member.
         with suppress(KeystoreError):
             self.voters = tuple(self._memory.load())
-            self._saved = self.voters
+            self._saved_voters = self.voters
 
     # -- what is known -------------------------------------------------------------------------------------------------
 
@@ -144,13 +158,14 @@ class QuorumMonitor:
         return any(map(self._placement.current.has_heir, self.known))
 
     def explain_startup(self) -> str:
-        """What a request is waiting for if running nodes are about to create the store or take it over; else ""."""
+        """Explain the delay if running nodes are about to create the store or to take it over. Otherwise return ""."""
         if self.is_to_be_created:
             return NO_REPLICA
-        if moving := self._awaited_voters():
-            starting = f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet"
-            return starting + (self._name_last_host(moving[0]) or ". If this lasts, run 'zmesh doctor' on its machine")
-        return ""
+        awaited = self._awaited_voters()
+        if not awaited:
+            return ""
+        advice = self._name_last_host(awaited[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
+        return f"the Raft store is starting: no process has opened the replica {', '.join(awaited)} yet{advice}"
 
     def _name_last_host(self, member: str) -> str:
         """A further sentence for an error, about the process that may still have a replica's lock; or ""."""
@@ -162,7 +177,7 @@ class QuorumMonitor:
         return ""
 
     def _awaited_voters(self) -> list[str]:
-        """The voters that running nodes should take over, if a majority is up with them, but not without them."""
+        """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
         moving = [name for name in self.known if name not in placement.hosts and placement.has_heir(name)]
         running = len(set(self.known).intersection(self.members_up()))
@@ -171,7 +186,7 @@ class QuorumMonitor:
             return moving
         return []
 
-    def _is_unopened(self) -> bool:
+    def _needs_unopened_replicas(self) -> bool:
         """Whether no replica is running, or the majority depends on replicas that have yet to be taken over."""
         return not self.members_up() or bool(self._awaited_voters())
 
@@ -190,28 +205,31 @@ class QuorumMonitor:
         return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:INFORMANTS]]
 
     def missing(self, voters: Sequence[str]) -> list[str]:
-        """Return the voters that have been gone for a while, but only if the others are no majority.
+        """Return the voters whose absence costs the store its majority, or an empty list if it has a majority.
 
-        If ``voters`` is empty, the voters that this node knows are used. If it knows none either, the result has all
-        known members, provided that all are gone. A new node reports none as missing before it has met the others.
+        If ``voters`` is empty, the voters that this node knows are used. A new node reports none as missing before it
+        has met the other nodes.
         """
+        # An unconfirmed list is weak evidence, so the node first takes more time to find the other machines.
         if not voters and self._are_voters_unconfirmed and self.voters:
             if not self._has_met_all():
                 return []
             gone = [name for name in self.voters if not self._may_be_up(name)]
             return gone if 2 * len(gone) >= len(self.voters) else []
+
+        # If no voters are known, the members stand in for them. ``majority`` is then 1, so all of them must be gone.
         voters = voters or self.voters
         names = voters or list(self._seen_at)
         if not self._peers.are_met():
             return []
-        gone = [name for name in names if not self._was_up_lately(name)]
+        gone = [name for name in names if not self._was_up_recently(name)]
         majority = len(voters) // 2 + 1
         if len(names) - len(gone) < majority:
             return gone
         return []
 
-    def _was_up_lately(self, node_id: str) -> bool:
-        was_seen = self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S
+    def _was_up_recently(self, node_id: str) -> bool:
+        was_seen = self._clock() - self._seen_at.get(node_id, self._started_at) <= GONE_S
         return was_seen or node_id in self._members_before or self._may_be_up(node_id)
 
     def _may_be_up(self, node_id: str) -> bool:
@@ -229,17 +247,21 @@ class QuorumMonitor:
         own = placement.up[self._own]
         near = (own, *placement.on_machine_of(own).values())
         oldest_ms = min(record.incarnation for record in near if record.machine == own.machine)
-        # An incarnation is normally a start time in ms, so this sum is the uptime of the machine's oldest node.
-        return self._clock() - self._began_at + (own.incarnation - oldest_ms) / 1000 > MEETING_S
+        # An incarnation is normally a start time in milliseconds.
+        head_start_s = (own.incarnation - oldest_ms) / 1000
+        oldest_uptime_s = self._clock() - self._started_at + head_start_s
+        return oldest_uptime_s > MEETING_S
 
     @property
     def absence(self) -> str:
-        """See ``StrongStore.absence``. It is over as soon as enough voters are up again."""
-        if self._has_check_failed and (missing := self.missing(())):
-            return explain_missing(missing)
+        """Why the store cannot be used now, or "". The absence ends as soon as enough voters are up again."""
+        if self._has_check_failed:
+            missing = self.missing(voters=())
+            if missing:
+                return explain_missing(missing)
         if self._is_leaderless():
             return self.explain()
-        if self._clock() - self._unopened_since > OPENING_S and self._is_unopened():
+        if self._clock() - self._unopened_since > OPENING_S and self._needs_unopened_replicas():
             last_host = ""
             if awaited := self._awaited_voters():
                 member = awaited[0]
@@ -255,7 +277,7 @@ class QuorumMonitor:
 
     def explain(self) -> str:
         """Why the store has no leader, as far as this node knows."""
-        if missing := self.missing(()):
+        if missing := self.missing(voters=()):
             return explain_missing(missing)
         gone = [name for name in self.known if not self.is_up(name)]
         advice = f"Restart {', '.join(gone)}, and run" if gone else "Run"
@@ -284,14 +306,17 @@ class QuorumMonitor:
         if self.absence:
             return False
         if self.voters and not self._are_voters_unconfirmed:
-            return not self.missing(()) if self._peers.are_met() else None
+            if not self._peers.are_met():
+                return None
+            return not self.missing(voters=())
+
         known = len(self._seen_at)
         if not known:
             return None
         # The voters are unknown, so estimate from the members. With one of two members up, the answer is unknown,
         # because either may have no vote. With more members, some may have replaced others, so assume at most
         # ``USUAL_VOTERS`` voters.
-        up = sum(map(self._was_up_lately, self._seen_at))
+        up = sum(map(self._was_up_recently, self._seen_at))
         needed = min(known, USUAL_VOTERS) // 2 + 1
         if known == 2 and up == 1:
             return None
@@ -307,6 +332,7 @@ class QuorumMonitor:
         if not voters:
             return
         if node_id not in self.members_up():
+            # The list of a node without a replica is only better than nothing.
             if not self.known:
                 self.voters = tuple(voters)
         elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
@@ -322,6 +348,7 @@ class QuorumMonitor:
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
+        # Note which members are up.
         records = self._placement.current.member_records()
         members = [record.node_id for record in records]
         before = self._members_before
@@ -331,44 +358,62 @@ class QuorumMonitor:
         if members:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
-        voters = self.voters
-        is_led = self._update_voters(records, status, member)
-        self._has_seen_leader = self._has_seen_leader or is_led
-        if members != before or voters != self.voters:
+
+        # Update the voters, and remember where each of them runs.
+        previous_voters = self.voters
+        has_leader = self._update_voters(records, status, member)
+        if has_leader:
+            self._has_seen_leader = True
+        if members != before or previous_voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()
         hosts = self._placement.current.hosts
         self._last_hosts = {
             name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in self.known
         }
-        is_missed = bool(self.missing(()))
-        is_memberless = self._is_unopened() and not is_missed and bool(self.known) and self._peers.is_complete()
-        # Checking or converting a large file takes longer than ``OPENING_S``.
-        self._unopened_since = min(self._unopened_since, now) if is_memberless and not is_opening else inf
+
+        # Time how long the voters have been up without opening their replicas. The time does not count while this node
+        # is opening one, because checking or converting a large file takes longer than ``OPENING_S``.
+        lacks_majority = bool(self.missing(voters=()))
+        is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.known)
+        if is_up_but_unopened and self._peers.is_complete() and not is_opening:
+            self._unopened_since = min(self._unopened_since, now)
+        else:
+            self._unopened_since = inf
+
         # Without members there is no check, because that would ask a node to create the store.
         if not members:
-            self._has_check_failed = is_missed
+            self._has_check_failed = lacks_majority
             return bool(self.known)
-        self._has_check_failed = self._has_check_failed and is_missed
-        # Unless the leader names the voters, only the other members know whether a lost one has voted.
-        has_lost_one = status is None and not set(before).issubset(members) and not self._placement.current.has_leader
-        # A node without a replica may just not have the leader's record yet.
-        lacks_leader = not is_led and (status is not None or self._peers.has_all_records())
-        # In a large mesh, a node without a replica does not check the store merely because it lacks a leader.
-        # Otherwise, all nodes would connect to the voters during each election, and that load might cause the next
-        # election.
-        is_bystander = (
-            status is None and not self._are_voters_unconfirmed and len(self._placement.current.up) > SHORTLIST
-        )
-        is_doubted = has_lost_one or (lacks_leader and now >= self._check_at)
-        if (is_doubted and not is_bystander) or (is_missed and now >= self._check_at):
+        if not lacks_majority:
+            self._has_check_failed = False
+
+        # Check the store if its leader or its majority seems to be gone.
+        is_check_due = now >= self._next_check_at
+        has_replica = status is not None
+        if has_replica:
+            doubts_leader = not has_leader and is_check_due
+        else:
+            placement = self._placement.current
+            # Unless the leader announces the voters, this node cannot tell whether a member that is gone had a vote.
+            may_have_lost_voter = not set(before).issubset(members) and not placement.has_leader
+            # While records are still arriving, the leader's may be among them.
+            lacks_leader = not has_leader and self._peers.has_all_records()
+            doubts_leader = may_have_lost_voter or (lacks_leader and is_check_due)
+            # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
+            # each election, and that load might cause the next election.
+            if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST:
+                doubts_leader = False
+        if doubts_leader or (lacks_majority and is_check_due):
             self._start_check()
+
         is_settled = (
             now > self._changed_at + MEETING_S
             and self._peers.is_complete()
-            and self._saved == tuple(sorted(self.known))
+            and self._saved_voters == tuple(sorted(self.known))
         )
-        return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
+        may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
+        return may_be_absent or not (has_leader and is_settled)
 
     def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
         """Take the voters from the best available source. Returns whether the store seems to have a leader."""
@@ -376,12 +421,16 @@ class QuorumMonitor:
             self.voters = status.configuration.electorate
             self._are_voters_unconfirmed = False
             return True
+
+        # Only a leader lists the voters in its record.
         leaders = [record for record in members if record.voters]
         if leaders:
             self.voters = leaders[0].voters
             self._are_voters_unconfirmed = False
         elif status is not None:
             self.hear(member, status.configuration.electorate)
+
+        # A voter would have heard from the leader directly, so it does not rely on the records.
         if status is not None and member in self.voters:
             return False
         # A leader of an earlier version does not name the voters.
@@ -390,11 +439,11 @@ class QuorumMonitor:
     def _start_check(self) -> None:
         if not self._is_checking and not self._is_leaderless():
             self._is_checking = True
-            self._check().add_done_callback(self._checked)
+            self._check().add_done_callback(self._handle_check_result)
 
-    def _checked(self, answer: asyncio.Future[bytes]) -> None:
+    def _handle_check_result(self, answer: asyncio.Future[bytes]) -> None:
         self._is_checking = False
-        self._check_at = self._clock() + CHECK_S
+        self._next_check_at = self._clock() + CHECK_S
         self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
         if not self._has_check_failed and not self._placement.current.has_leader:
             # The leader is of an earlier version, and may have changed the voters without announcing that.
@@ -402,8 +451,10 @@ class QuorumMonitor:
 
     def _save_voters_soon(self) -> None:
         known = tuple(sorted(self.known))
-        if self._seen_at and known != self._saved and (self._saving is None or self._saving.done()):
-            self._saved = known
+        if not self._seen_at or known == self._saved_voters:
+            return
+        if self._saving is None or self._saving.done():
+            self._saved_voters = known
             self._saving = self._tasks.spawn(self._save(known), "saving the list of voters")
 
     async def _save(self, voters: Sequence[str]) -> None:

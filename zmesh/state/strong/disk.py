@@ -26,7 +26,7 @@ from zmesh.base.sqlite.files import JournalLoss, delete_file, set_aside
 from zmesh.base.sqlite.journal import Done, Journal
 from zmesh.errors import JournalError, check
 from zmesh.security.crypto.keys import FileLock, explained, is_there, read_private, sync_directory, write_private
-from zmesh.security.keystore import NodeStore, StateFiles
+from zmesh.security.node_identities import NodeStore, StateFiles
 from zmesh.state.protocol.kv_codec import decode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
 from zmesh.state.protocol.raft.log import Log
@@ -143,7 +143,11 @@ class DiskBackedStore:
         self._incoming: _IncomingSnapshot | None = None
 
     def load(self, pieces: Iterable[bytes], rewrite: Callable[[int, bytes, Values], None] | None = None) -> None:
-        """Load the disk's snapshot. ``rewrite`` converts the pieces of earlier formats. Raises ``LookupError``."""
+        """Load the disk's snapshot. Raises ``LookupError`` if a large value is missing.
+
+        Earlier formats kept large values inside the pieces. ``rewrite(number, data, values)`` replaces such a piece on
+        the disk with one that refers to separately stored values.
+        """
         loader = SnapshotLoader()
         for stored in map(self.values.unpack, pieces):
             piece, data, values = self.snapshot.pack(stored)

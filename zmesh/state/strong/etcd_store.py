@@ -204,6 +204,7 @@ class EtcdStore(StrongStore):
         self._keys = KeySpace(mesh_id)
         self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
+        # ``EtcdService`` resets this flag whenever it starts to measure etcd's size.
         self.has_written = False
         self._has_warned = False
         self._quota_bytes = 0
@@ -223,6 +224,7 @@ class EtcdStore(StrongStore):
             self.budget.update(self.budget.usage)
             return
         status = await self._read_status(timeout_s)
+        # The lower of the two limits applies. One that is None or 0 is not set, or not known.
         limits = self.budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
         limit_bytes = min(filter(None, limits), default=0)
         if status is None:
@@ -296,11 +298,13 @@ class EtcdStore(StrongStore):
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
         done = await self.transact(Txn((), reads), timeout_s)
         # etcd sets ``more`` whenever the range has further keys, although an ``AgeRange`` has asked for no more.
-        answers = tuple(
-            ReadResult(found.items, False) if isinstance(read, AgeRange) and isinstance(found, ReadResult) else found
-            for read, found in zip(reads, done.answers, strict=False)
-        )
-        return TxnDone(done.succeeded, done.revision, answers)
+        answers: list[int | ReadResult] = []
+        for read, found in zip(reads, done.answers, strict=False):
+            if isinstance(read, AgeRange) and isinstance(found, ReadResult):
+                answers.append(ReadResult(found.items, more=False))
+            else:
+                answers.append(found)
+        return TxnDone(done.succeeded, done.revision, tuple(answers))
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
         await self._fail_for_absence()
@@ -335,6 +339,7 @@ class EtcdStore(StrongStore):
                 raise _unknown_outcome() from None
             return None
         if not response.succeeded:
+            # The guard does not have the expected version, so an earlier copy of this request may have taken effect.
             return await self._recover_result(session, guard, txn, response, remaining_s())
         session.give_back(guard)
         inner = response.responses[0].response_txn or TxnResponse()
@@ -364,7 +369,8 @@ class EtcdStore(StrongStore):
     async def _ask(self, txn: TxnRequest, timeout_s: float) -> TxnResponse:
         response = await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
         is_empty = not response.responses and not response.header.revision
-        if is_empty or len(response.responses) < len(txn.success if response.succeeded else txn.failure):
+        operations = txn.success if response.succeeded else txn.failure
+        if is_empty or len(response.responses) < len(operations):
             raise MinorityPartition(
                 "etcd's response is incomplete: check any proxies in front of it; the change may or may not have been "
                 "made"
@@ -374,7 +380,8 @@ class EtcdStore(StrongStore):
     async def _open_session(self, deadline: float) -> EtcdSession:
         try:
             # The call that is opening a session may have a longer timeout.
-            async with asyncio.timeout(deadline - self.clock()) if self._opening.locked() else nullcontext():
+            time_limit = asyncio.timeout(deadline - self.clock()) if self._opening.locked() else nullcontext()
+            async with time_limit:
                 await self._opening.acquire()
         except TimeoutError:
             raise MinorityPartition.with_ending(
@@ -563,6 +570,7 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
     reads = []
     for index, operation in enumerate(operations):
         read = operation if isinstance(operation, Read) else Get(operation.key)
+        # The answer is in the revision before the transaction if this or a later operation has destroyed it.
         is_before = isinstance(operation, Delete) or _changes(operations[index + 1 :], read)
         if is_before and _changes(operations[:index], read):
             raise MinorityPartition(

@@ -82,6 +82,7 @@ class HistoryExchange:
         self._rng = random.Random(f"{own} {incarnation} starts")
         # This records which version of the table each member was last sent, and when.
         self._sent: dict[str, _TableVersion] = {}
+        # This is the version of the table on the disk, and the time of the last attempt to save it.
         self._saved = _TableVersion(0, 0.0)
         self._is_start_saved = False
         self._is_stopped = False
@@ -105,7 +106,8 @@ class HistoryExchange:
     def note_own_starts(self, table: Mapping[str, History]) -> None:
         """Make sure that the next start of this member gets a higher number than any in the table."""
         if self._own in table:
-            self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
+            latest = table[self._own][-1]
+            self._last_start = max(self._last_start, min(latest.start, UNKNOWN))
 
     def record_start(self) -> None:
         """Add the present start to this member's history."""
@@ -124,11 +126,16 @@ class HistoryExchange:
         """Return a message for a member, with the table if that is due. Every message of an election gets the table."""
         now = self._clock()
         sent = None if is_election else self._sent.get(member)
-        if len(data) >= ROOM_BYTES or (sent is not None and now - sent.at < SEND_TABLE_S):
+        is_too_soon = sent is not None and now - sent.at < SEND_TABLE_S
+        if len(data) >= ROOM_BYTES or is_too_soon:
             return data
+
         self.detector.reached(*replica.machine.durable_position)
-        if sent is not None and sent.version == self.detector.version and now - sent.at < REPEAT_S:
-            return data
+        if sent is not None:
+            is_unchanged = sent.version == self.detector.version
+            if is_unchanged and now - sent.at < REPEAT_S:
+                return data
+
         self._sent[member] = _TableVersion(self.detector.version, now)
         return with_histories(data, self.detector.table(with_own=self._is_start_saved))
 
@@ -160,7 +167,9 @@ class HistoryExchange:
             self.save_soon()
 
     def save_soon(self) -> None:
-        if self.detector.has_begun and (self.saving is None or self.saving.done()) and not self._is_stopped:
+        if self._is_stopped or not self.detector.has_begun:
+            return
+        if self.saving is None or self.saving.done():
             self.saving = self._tasks.spawn(self._save())
 
     def stop(self) -> None:
@@ -184,11 +193,13 @@ class HistoryExchange:
         detector.has_new_start = False
         self._saved = _TableVersion(self._saved.version, self._clock())
         try:
-            await self.write(StoredHistories(1, self._group_id, self.floor, detector.table(with_own=True)))
+            table = detector.table(with_own=True)
+            await self.write(StoredHistories(group_id=self._group_id, floor=self.floor, table=table))
         except KeystoreError as error:
             logger.warning("cannot save this node's list of Raft members: %s", error)
             return
         self._saved = _TableVersion(version, self._clock())
         if not self._is_start_saved:
+            # The other members may hear of this start now, so each gets the table with its next message.
             self._is_start_saved = True
             self._sent.clear()

@@ -1,7 +1,8 @@
 """``ReplicaHost`` runs Raft replicas in this process, and routes their messages.
 
 In this file, a *member* is a replica in the Raft group, not a node. A replica can run on any node that can open and
-lock the replica's files.
+lock the replica's files. That node is the replica's *host*. The files are in zmesh's *home directory*, which has a
+folder for each node of the machine. A replica is named after the node in whose folder it is, wherever it runs.
 """
 
 from __future__ import annotations
@@ -95,6 +96,13 @@ class ReplicaHost:
     When that node exits, another node takes the lock and continues from the same files. To Raft, this looks like an
     ordinary restart. A node also releases the replica when a better host starts (see ``ReplicaPlacement.rank``).
 
+    ``reconcile`` drives a replica through these steps:
+
+    1. ``_scan_home`` finds its files.
+    2. If it is needed and has no host, ``take`` locks it, and its ``ReplicaLifecycle`` opens the file.
+    3. While it is in ``hosted``, ``send`` and ``receive`` carry its Raft messages.
+    4. ``_release`` stops and unlocks it, if a better host has answered a ping, or this node must not run it any more.
+
     An older zmesh release may have left several voting replicas on one machine. One node then runs them all, until the
     Raft leader has removed the extra replicas.
 
@@ -114,7 +122,13 @@ class ReplicaHost:
         changed: Callable[[], None],
         responds: Callable[[str], Awaitable[bool]],
     ) -> None:
-        """``changed`` is called when a replica has started or stopped. ``responds`` pings a node's event loop."""
+        """Create a host without replicas.
+
+        Args:
+            has_met: Returns whether this node has met the other nodes since its start.
+            changed: Is called when a replica has started or stopped.
+            responds: Pings a node's event loop.
+        """
         self.hosted: dict[str, HostedReplica] = {}
         # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
         self.is_waiting = False
@@ -134,16 +148,18 @@ class ReplicaHost:
         self._responds = responds
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
+
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
-        # These three fields cache the result of ``_scan``, which searches zmesh's home directory for replica files.
-        # ``_home`` maps each node to its storage, and ``_stored`` lists the nodes that have replica files.
-        # ``_scanned_for`` is the state of the mesh at the last scan.
-        self._home: Mapping[str, ReplicaStorage] = {}
+
+        # The last ``_scan_home`` found these nodes in the home directory. Those in ``_stored`` have replica files.
+        self._storage_by_node: Mapping[str, ReplicaStorage] = {}
         self._stored: list[str] = []
+        # The scan is repeated when the state of the mesh differs from this one.
         self._scanned_for: object = None
+
         # This maps each replica that should run, but has no host, to the time when that was first noticed.
-        self._free_since: dict[str, float] = {}
+        self._unhosted_since: dict[str, float] = {}
         # This tracks attempts to hand a replica over to another node. The keys are (replica name, target node id).
         self._offers: dict[tuple[str, str], _Offer] = {}
         # This node could not take these replicas at its last attempt, because another process held their file locks.
@@ -151,6 +167,7 @@ class ReplicaHost:
         self._releasing: dict[str, asyncio.Task[None]] = {}
         # These replicas belong to a different Raft group, so this node never starts them again.
         self._foreign: dict[str, None] = {}
+        # This time is infinite while the Raft group has a leader.
         self._leaderless_since = inf
         self._reopen_at = 0.0
         channel.listen(Service.RAFT, self._receive_raft)
@@ -191,7 +208,7 @@ class ReplicaHost:
 
         Damaged replicas are included, because the Raft leader must be able to reach them in order to reset them.
         """
-        return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
+        return tuple(name for name, hosted in self.hosted.items() if hosted.lifecycle.has_file)
 
     def host_of(self, member: str) -> str:
         """The node that runs a member. This node knows of its own replicas before its record lists them."""
@@ -213,7 +230,7 @@ class ReplicaHost:
         if name in self.hosted:
             return self.hosted[name]
         self._locked_out.pop(name, None)
-        storage = self._settings.storage if name == self._own else self._home.get(name)
+        storage = self._settings.storage if name == self._own else self._storage_by_node.get(name)
         if storage is None or self.is_leaving or len(self.hosted) >= MAX_VOTERS:
             return None
         try:
@@ -254,12 +271,19 @@ class ReplicaHost:
         if name == self._own:
             # An existing file means that the Raft group has already been created. In that case, do not take the lock,
             # because another node may be about to run this replica.
-            return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
-        storage = self._home.get(name)
+            if self._settings.storage is None or self._settings.storage.exists():
+                return None
+            return self.take(name)
+
+        storage = self._storage_by_node.get(name)
         placement = self.placement
-        if storage is None or name in placement.nodes or not self._may_host(placement.nodes[self._own], name):
+        is_founder_up = name in placement.nodes
+        if storage is None or is_founder_up:
             return None
-        return None if storage.exists() or storage.read_founder_marker() else self.take(name)
+        if not self._may_host(placement.nodes[self._own], name):
+            return None
+        was_founded = storage.exists() or storage.read_founder_marker()
+        return None if was_founded else self.take(name)
 
     def _resume(self, name: str) -> None:
         hosted = self.take(name)
@@ -279,6 +303,7 @@ class ReplicaHost:
         self._retire_superseded(placement)
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.reconcile(now)
+
         own = placement.nodes.get(self._own)
         if own is None or self._settings.storage is None or self.is_leaving:
             self.is_waiting = False
@@ -286,25 +311,34 @@ class ReplicaHost:
         if not self._has_met():
             self.is_waiting = True
             return
-        self._scan(placement, own, self._settings.storage)
+
+        self._scan_home(placement, own, self._settings.storage)
         primary = self.primary
-        is_led = placement.has_leader or bool(primary and primary.standing[1])
-        self._leaderless_since = inf if is_led else min(self._leaderless_since, now)
+        has_leader = placement.has_leader
+        if not has_leader and primary is not None:
+            _is_leader, has_leader, _term = primary.standing
+        self._leaderless_since = inf if has_leader else min(self._leaderless_since, now)
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
+
         # Start each needed replica that no node is running, but give better hosts time to take it first.
-        free = [name for name in self._stored if self._is_free(name) and self._may_host(own, name)]
-        self._free_since = {name: self._free_since.get(name, now) for name in self._needed(now, free)}
-        for name, since in self._free_since.items():
+        free = [name for name in self._stored if self._is_unhosted(name) and self._may_host(own, name)]
+        self._unhosted_since = {
+            name: self._unhosted_since.get(name, now) for name in self._replicas_to_start(now, free)
+        }
+        for name, since in self._unhosted_since.items():
             if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
                 self._resume(name)
         self._report_locks(now)
-        is_opening = len(self.names) < len(self.hosted) and any(name in self._stored for name in self.hosted)
-        self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
+
+        has_unopened = len(self.names) < len(self.hosted)
+        is_opening = has_unopened and any(name in self._stored for name in self.hosted)
+        may_need_more_replicas = bool(free) and not has_leader
+        self.is_waiting = bool(self._unhosted_since) or is_opening or may_need_more_replicas
 
     def _report_locks(self, now: float) -> None:
         """Report an incident if another process, such as a suspended one, has locked a replica but does not run it."""
-        self._locked_out = {name: each for name, each in self._locked_out.items() if name in self._free_since}
+        self._locked_out = {name: storage for name, storage in self._locked_out.items() if name in self._unhosted_since}
         locked = {}
         for name, storage in self._locked_out.items():
             holder = storage.lock_holder()
@@ -314,11 +348,11 @@ class ReplicaHost:
         for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
             self._incidents.end(IncidentKind.STRONG_FAILED, source=name)
         for name, process in locked.items():
-            if now - self._free_since[name] > LOCKED_S:
+            if now - self._unhosted_since[name] > LOCKED_S:
                 self._incidents.begin(IncidentKind.STRONG_FAILED, source=name, reason=explain_locked(name, process))
         self._quorum_monitor.lock_holders = locked
 
-    def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
+    def _scan_home(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Reread the home directory if a replica has moved, or a local node's membership record has changed."""
         # A node that never takes over replicas, such as a worker, checks only its own file. A machine may have many
         # workers, and each would otherwise read the directories of all the others.
@@ -334,8 +368,8 @@ class ReplicaHost:
         if (local_nodes, placement.hosts) != self._scanned_for:
             # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
             with suppress(KeystoreError):
-                self._home = storage.of_all_nodes()
-                self._stored = [name for name, each in self._home.items() if each.exists()]
+                self._storage_by_node = storage.of_all_nodes()
+                self._stored = [name for name, files in self._storage_by_node.items() if files.exists()]
                 self._scanned_for = local_nodes, placement.hosts
 
     def is_stored(self, name: str) -> bool:
@@ -343,10 +377,10 @@ class ReplicaHost:
         own = self.placement.nodes.get(self._own)
         return own is not None and name in self._stored and self._may_host(own, name)
 
-    def _is_free(self, name: str) -> bool:
+    def _is_unhosted(self, name: str) -> bool:
         return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
 
-    def _needed(self, now: float, free: list[str]) -> list[str]:
+    def _replicas_to_start(self, now: float, free: list[str]) -> list[str]:
         """Return the replicas to start. ``free`` lists the replicas that no node is running.
 
         Voters are always started. A non-voter is started if the machine would otherwise have no replica. After
@@ -375,7 +409,7 @@ class ReplicaHost:
     def _other_hosts(self, name: str) -> list[NodeRecord]:
         """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
         nodes = self.placement.nodes
-        others = [nodes[node_id] for node_id in self._home if node_id in nodes and node_id != self._own]
+        others = [nodes[node_id] for node_id in self._storage_by_node if node_id in nodes and node_id != self._own]
         return [record for record in others if self._may_host(record, name)]
 
     def _better_hosts(self, own: NodeRecord, name: str) -> list[str]:
@@ -415,11 +449,16 @@ class ReplicaHost:
         if self._is_of_another_group(hosted):
             self._foreign[name] = None
             return True
-        is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
+
+        # Without a leader, the list of voters may be outdated, so no replica counts as surplus.
+        has_leader = self._leaderless_since == inf
+        is_surplus = has_leader and not is_needed and name in self.placement.hosts
         # A new policy can forbid this machine to store state. The machine's replica must still keep running, because
         # the Raft group may need its vote and its log to move the store to other machines.
-        is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
-        return is_surplus or not (is_forbidden or self._may_host(own, name))
+        must_keep = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
+        if is_surplus:
+            return True
+        return not must_keep and not self._may_host(own, name)
 
     def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
         """Start handing a replica over to the node ``host``. Repeated attempts use exponential backoff."""
@@ -429,6 +468,7 @@ class ReplicaHost:
             offer = _Offer(incarnation)
             self._offers[hosted.name, host] = offer
         if now >= offer.next_at:
+            # No other attempt may start until this one has set the time of the next.
             offer.next_at = inf
             self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
 
@@ -444,7 +484,9 @@ class ReplicaHost:
             return
         offer.offer_again_s = OFFER_AGAIN.longer(offer.offer_again_s)
         offer.next_at = self._clock() + offer.offer_again_s
-        if self.hosted.get(hosted.name) is hosted and host in self.placement.nodes and not self.is_leaving:
+        # The replica may have been released during the ping, and the other node may have gone.
+        is_still_possible = self.hosted.get(hosted.name) is hosted and host in self.placement.nodes
+        if is_still_possible and not self.is_leaving:
             self._begin_release(hosted)
 
     def _begin_release(self, hosted: HostedReplica) -> None:
@@ -465,12 +507,12 @@ class ReplicaHost:
 
         That can happen after a backup has been restored.
         """
-        groups = [each.lifecycle.group_id for each in self.hosted.values() if each.lifecycle.replica is not None]
+        groups = [other.lifecycle.group_id for other in self.hosted.values() if other.lifecycle.replica is not None]
         return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
 
     async def _release(self, hosted: HostedReplica) -> None:
         try:
-            await self._stop(hosted)
+            await self._stop_replica(hosted)
             await hosted.lifecycle.close()
         finally:
             del self.hosted[hosted.name]
@@ -479,13 +521,15 @@ class ReplicaHost:
         hosted.lifecycle.end_incidents()
         self._changed()
 
-    async def _stop(self, hosted: HostedReplica) -> None:
+    async def _stop_replica(self, hosted: HostedReplica) -> None:
         """Stop a replica. A leader first transfers leadership, so that the others need not wait for a timeout."""
         hosted.lifecycle.refuse_work()
         replica = hosted.lifecycle.replica
-        if replica is not None and replica.is_leader and replica.status().configuration.voters != (hosted.name,):
-            replica.perform(replica.machine.transfer(self._clock()))
-            await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
+        if replica is not None and replica.is_leader:
+            is_sole_voter = replica.status().configuration.voters == (hosted.name,)
+            if not is_sole_voter:
+                replica.perform(replica.machine.transfer(self._clock()))
+                await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
         if replica is not None and (not self.is_leaving or self._other_hosts(hosted.name)):
             # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
@@ -498,13 +542,13 @@ class ReplicaHost:
         """
         own = self.placement.nodes.get(self._own)
         return own is not None and any(
-            each.voter_preference <= own.voter_preference for each in self._other_hosts(name)
+            host.voter_preference <= own.voter_preference for host in self._other_hosts(name)
         )
 
     @property
     def has_siblings(self) -> bool:
         """Whether another live node uses the same zmesh home directory as this node."""
-        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home)
+        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._storage_by_node)
 
     async def leave(self) -> None:
         """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""
@@ -517,7 +561,7 @@ class ReplicaHost:
             if self._other_hosts(hosted.name):
                 self._begin_release(hosted)
             else:
-                await self._stop(hosted)
+                await self._stop_replica(hosted)
         if self._releasing:
             await asyncio.wait(self._releasing.values())
 
@@ -563,11 +607,10 @@ class ReplicaHost:
         The message is dropped if the sending replica no longer runs on ``node_id``.
         """
         placement = self._placement.current
-        # Accept the message if ``node_id`` is a known host of the sending replica. Also accept it if the sender is that
-        # node's own replica, and no node has announced that replica yet.
-        if (message.sender not in self.hosted and node_id in placement.hosts_of(message.sender)) or (
-            message.sender == node_id and node_id not in placement.hosts
-        ):
+        is_from_known_host = message.sender not in self.hosted and node_id in placement.hosts_of(message.sender)
+        # A node may send for its own replica before any node has announced that replica.
+        is_from_new_replica = message.sender == node_id and node_id not in placement.hosts
+        if is_from_known_host or is_from_new_replica:
             self._deliver(node_id, message)
 
     def _deliver(self, node_id: str, message: MemberMessage) -> None:
@@ -575,25 +618,33 @@ class ReplicaHost:
         if message.service != Service.RAFT:
             self._deliver_notice(node_id, message, hosted)
             return
+
         may_join = self._access.may_replicate_state(self._own)
-        storage = self._settings.storage
-        if hosted is None and message.receiver == self._own and may_join and storage and not storage.exists():
-            # The leader is adding this node to the Raft group, so the node needs a new replica.
-            hosted = self.take(self._own)
-        if hosted is None or not (may_join or hosted.lifecycle.has_file):
+        if hosted is None and message.receiver == self._own and may_join:
+            storage = self._settings.storage
+            if storage is not None and not storage.exists():
+                # The leader is adding this node to the Raft group, so the node needs a new replica.
+                hosted = self.take(self._own)
+        if hosted is None:
             return
-        if not self._may_speak(node_id, message.sender, hosted):
+
+        # A node that may not store state keeps an existing replica running, but starts no new one.
+        if not may_join and not hosted.lifecycle.has_file:
             return
-        if not hosted.lifecycle.receive(message.sender, message.payload):
+        if not self._accepts_sender(node_id, message.sender, hosted):
+            return
+        is_same_store = hosted.lifecycle.receive(message.sender, message.payload)
+        if not is_same_store:
             self._report_other_store(node_id)
 
     def _deliver_notice(self, node_id: str, message: MemberMessage, hosted: HostedReplica | None) -> None:
+        """Handle a damaged replica's request to be removed, or the leader's answer that it may start afresh."""
         notice = decode_strong(message.payload)
         if not isinstance(notice, MemberDamaged | Readmit):
             raise ProtocolViolation(
                 "malformed_strong", "received a message of an unknown kind from another Raft member"
             )
-        if hosted is None or not self._may_speak(node_id, message.sender, hosted):
+        if hosted is None or not self._accepts_sender(node_id, message.sender, hosted):
             return
         replica = hosted.lifecycle.replica
         if isinstance(notice, Readmit):
@@ -603,7 +654,7 @@ class ReplicaHost:
             self.damaged[message.sender] = None
             self._changed()
 
-    def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
+    def _accepts_sender(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
         """Whether to accept messages that the node ``node_id`` sends on behalf of the replica ``member``.
 
         Messages are always accepted if the policy allows ``node_id`` to store state.
@@ -634,7 +685,9 @@ class ReplicaHost:
 
     def node_changed(self, node_id: str) -> None:
         """Tell the local replicas that ``node_id`` may have restarted. Call this when a session with that node ends."""
-        for member in self.placement.members_on(node_id) if self.hosted else ():
+        if not self.hosted:
+            return
+        for member in self.placement.members_on(node_id):
             for hosted in self.hosted.values():
                 hosted.lifecycle.peer_changed(member)
 
@@ -643,7 +696,9 @@ class ReplicaHost:
 
         If ``only_if_matched`` is true, the progress is reset only for replicas that have acknowledged a log entry.
         """
-        for member in self.placement.members_on(node_id) if self.hosted else ():
+        if not self.hosted:
+            return
+        for member in self.placement.members_on(node_id):
             self._member_lost(member, only_if_matched=only_if_matched)
 
     def _member_lost(self, member: str, *, only_if_matched: bool) -> None:

@@ -135,14 +135,16 @@ class GroupFounder:
         self._seek_at = now + SEEK_S
         others = [record for record in self._registry.records_up() if not (record.client or _is_worker(record))]
         founders = [record for record in others if record.strong is StrongPart.FOUNDER]
-        own = self._settings.own
-        asked = founders or [record for record in others if record.node_id != own and not self._quorum_monitor.known]
-        if asked:
-            asked.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
-            self._send(
-                asked[self._requests_sent % len(asked)].node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND)
-            )
-            self._requests_sent += 1
+        candidates = founders
+        if not founders and not self._quorum_monitor.known:
+            candidates = [record for record in others if record.node_id != self._settings.own]
+        if not candidates:
+            return
+
+        candidates.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
+        target = candidates[self._requests_sent % len(candidates)]
+        self._send(target.node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
+        self._requests_sent += 1
 
     def bootstrap(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
@@ -239,7 +241,9 @@ class MemberSelector:
         voters = self._quorum_monitor.voters
         inputs = list(placement.involved.values()), voters, members, self._voter_plan
         is_due = len(placement.nodes) <= SHORTLIST or self._clock() >= self._shortlisted_at + SHORTLIST_S
-        if inputs != self._available_inputs or (is_due and self._placement.version != self._available_version):
+        # A change of the group refreshes the cache at once. Any other change of the mesh waits until a refresh is due.
+        has_mesh_changed = self._placement.version != self._available_version
+        if inputs != self._available_inputs or (is_due and has_mesh_changed):
             self._available_inputs = inputs
             self._available_version = self._placement.version
             self._shortlisted_at = self._clock()
@@ -281,6 +285,7 @@ class MemberSelector:
         count, name = self._planner.requested_count
         record = self._placement.current.nodes.get(self._own)
         own = record.voter_count if record is not None else 0
+        # A count of 0 means that this node has no such setting.
         if own in (0, count) or not self._quorum_monitor.is_up(name):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
@@ -303,9 +308,13 @@ class MemberSelector:
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
         unfit = [*self._host.damaged, *(node.name for node in available if not self._may_hold(node.name))]
         plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_plan, successors)
-        if (past_voters := self._planner.past_voters(voter_plan.past_voters)) != voter_plan.past_voters:
+
+        # The past voters are kept in the store, so that the next leader prefers the same nodes.
+        past_voters = self._planner.past_voters(voter_plan.past_voters)
+        if past_voters != voter_plan.past_voters:
             command = encode_command(Txn((), (Put(PAST_VOTERS_KEY, " ".join(past_voters).encode()),)))
             replica.pending.propose([command], lambda _results: None)
+
         if plan is None:
             return
         result, effects = replica.machine.change(now, plan.voters, plan.learners)
@@ -408,7 +417,7 @@ class GroupDeparture:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    if not await self._has_heir(member):
+                    if not await self._will_be_taken_over(member):
                         await self._give_up_vote(replica, member, wait_s)
         elif replica is not None or self._host.has_siblings:
             # A vote that this node got now would be lost with it.
@@ -417,7 +426,7 @@ class GroupDeparture:
         await self._host.leave()
         return not is_sole_voter
 
-    async def _has_heir(self, member: str) -> bool:
+    async def _will_be_taken_over(self, member: str) -> bool:
         """Whether another node of this machine will take over the member's replica."""
         if self._host.has_heir(member) and self._selector.successors():
             # Wait briefly, because the whole machine may be shutting down.
@@ -436,14 +445,18 @@ class GroupDeparture:
         if len(voters) > 1:
             incarnation = str(self._incarnation).encode()
             await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
+
         hesitates_until = self._clock() + HESITATION_S
         while member in voters:
             leaving = [member, *await self._leaving_members(wait_s)]
             staying = [name for name in self._selector.trusted_successors(replica, voters) if name not in leaving]
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
-            if not staying or sum(name in voters for name in staying) > len(voters) // 2:
+            staying_voters = [name for name in staying if name in voters]
+            if not staying or len(staying_voters) > len(voters) // 2:
                 return
-            if not set(staying).issubset(voters) and self._clock() < hesitates_until:
+
+            may_promote_node = len(staying_voters) < len(staying)
+            if may_promote_node and self._clock() < hesitates_until:
                 await asyncio.sleep(hesitates_until - self._clock())
             elif replica.is_leader:
                 # The planner removes "damaged" members as soon as the others can vote, which suits leaving ones too.

@@ -34,6 +34,7 @@ class ReplicaPlacement:
         # These nodes announce a replica, the voters or a Raft group.
         self.involved: dict[str, NodeRecord] = {}
         self._access = access
+        # These nodes run a zmesh release that cannot move replicas. Their records have None as ``replicas``.
         self._earlier_versions: set[str] = set()
         # Each node is listed here twice: under its machine's name, and under its machine's id.
         self._by_machine: dict[str, dict[str, NodeRecord]] = {}
@@ -191,16 +192,22 @@ class ReplicaPlacement:
                 name,
             )
 
+        # Group the nodes by machine, and take those that are always candidates.
         chosen = []
         machines: dict[str, list[NodeRecord]] = {}
         for record in self.possible_members():
-            if record.replicas is None or voter_plan.is_added(record.node_id):
+            is_earlier_version = record.replicas is None
+            if is_earlier_version or voter_plan.is_added(record.node_id):
                 chosen.append(record)
-            if record.replicas is not None:
-                machines.setdefault(machine_of(self.host_of(record.node_id)), []).append(record)
+            if not is_earlier_version:
+                machine = machine_of(self.host_of(record.node_id))
+                machines.setdefault(machine, []).append(record)
+
+        # Take the best node of each machine on which the operator has added none.
         for records in machines.values():
             if not any(voter_plan.is_added(record.node_id) for record in records):
-                chosen.append(_with_count_of(min(records, key=order), records))
+                best = min(records, key=order)
+                chosen.append(_with_count_of(best, records))
         return chosen
 
 

@@ -141,6 +141,11 @@ class RaftReplica:
     The machine does no I/O. Messages, timeouts and finished writes go into it, and ``perform`` carries out the effects
     that it returns: it sends messages, writes to the disk, and applies committed commands. Every replica applies the
     same commands in the same order, so all have the same ``store``.
+
+    The replica also keeps the log from growing without bounds (``_reclaim_space``). It writes a snapshot of the store,
+    which replaces the older entries, when the log has become long or large, or when the disk may be full. If a slow
+    follower still needs those entries, the leader postpones the snapshot, and only *spills* large values from memory to
+    the disk.
     """
 
     def __init__(
@@ -154,7 +159,10 @@ class RaftReplica:
         rng: random.Random,
         tasks: Tasks,
     ) -> None:
-        """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
+        """Start Raft from ``file``, which is open and belongs to the group.
+
+        ``send`` may lose a message. ``rng`` draws election timeouts.
+        """
         self.store = file.contents.store
         # If a read finds the disk damaged, this describes the damage.
         self.damage = ""
@@ -169,6 +177,7 @@ class RaftReplica:
         # These committed entries, and the reads behind them, wait for later iterations of the event loop.
         self._backlog: deque[Apply | ReadsReady] = deque()
         self._received_pieces = 0
+
         # The encoding of the last message is kept, because several members may get the same message.
         self._last_message: RaftMessage | None = None
         self._last_encoding = b""
@@ -177,21 +186,27 @@ class RaftReplica:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._tasks = tasks
-        # A write has failed since the last snapshot began. That causes another snapshot, but not before ``_room_at``.
+
+        # This is true while a snapshot is being written, or large values are being spilled.
+        self._is_storing = False
+        # This is true if a write has failed since the last snapshot began. The disk may be full, so another snapshot
+        # follows, but not before ``_next_reclaim_at``.
         self._needs_room = False
-        self._room_at = 0.0
+        self._next_reclaim_at = 0.0
         self._log_check_at = clock() + LOG_CHECK_S
+        # Snapshots wait for a slow follower until this time.
         self._postponed_until = 0.0
         self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
         # The store had this size at the last snapshot.
         self._saved_bytes = self.store.used_bytes
+
+        # This is true from a failed write until the next successful one.
+        self._has_write_failed = False
         # These describe the last failed write.
         self._failure = ""
         self._failed_at = -NEVER
         self._failed_term = -1
-        # A snapshot is being written, or large values are being moved to the disk.
-        self._is_storing = False
-        self._has_write_failed = False
+
         self._summary = StoreSummary(0, 0)
         # The cached summary covers the log up to this term and index.
         self._summarized_end = (0, 0)
@@ -281,8 +296,8 @@ class RaftReplica:
         effects = self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ()
         self.perform(effects)
         # A postponed snapshot must not wait for another write: a restart would load the whole log.
-        if self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._room_at:
-            self._reclaim(now)
+        if self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._next_reclaim_at:
+            self._reclaim_space(now)
 
     def _arm_timer(self) -> None:
         """Keep a single timer. If the deadline moves to a later time, it fires without effect, and is set again."""
@@ -410,7 +425,7 @@ class RaftReplica:
             else:
                 self._server.applied((), term)
             index += len(payloads)
-        self._reclaim(self._clock())
+        self._reclaim_space(self._clock())
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
         commands = list(map(decode_command, payloads))
@@ -450,7 +465,7 @@ class RaftReplica:
             self._is_storing = True
             self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
 
-    def _reclaim(self, now: float) -> None:
+    def _reclaim_space(self, now: float) -> None:
         """Begin a snapshot if one is due. Otherwise, spill large values to the disk if the log has grown too large."""
         if self._is_storing:
             return
@@ -458,7 +473,9 @@ class RaftReplica:
         deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
         is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot.size_bytes)
         is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_PER_ENTRY, is_large=is_large)
-        if (is_due and not self._is_postponed(now)) or (self._needs_room and now >= self._room_at):
+        must_free_disk = self._needs_room and now >= self._next_reclaim_at
+
+        if (is_due and not self._is_postponed(now)) or must_free_disk:
             self.store_snapshot()
         elif log_bytes > self._spill_at_bytes:
             self._spill_at_bytes = log_bytes + SPILL_BYTES
@@ -471,8 +488,9 @@ class RaftReplica:
     def _is_postponed(self, now: float) -> bool:
         """Whether a follower needs entries that a snapshot would drop, and they are cheaper to send than the store."""
         state = self.machine.state
-        is_short = state.log.size_bytes < self.store.used_bytes and state.commit < state.log.base_index + MAX_POSTPONED
-        if is_short and now >= self._postponed_until:
+        is_cheaper_than_store = state.log.size_bytes < self.store.used_bytes
+        may_postpone = is_cheaper_than_store and state.commit < state.log.base_index + MAX_POSTPONED
+        if may_postpone and now >= self._postponed_until:
             dropped = range(state.log.base_index, state.dropped_by(state.commit))
             _, timeout_s = state.settings.election_timeout_s
             if any(peer.match in dropped and peer.silent_s < timeout_s for peer in self.status().peers):
@@ -518,12 +536,12 @@ class RaftReplica:
             logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
             self._is_storing = False
-            self._room_at = self._clock() + ROOM_S
+            self._next_reclaim_at = self._clock() + ROOM_S
         if not self._is_closed:
             self._delete_unused()
             # Values that were deleted meanwhile must not wait for another write.
             if self._saved_bytes - self.store.used_bytes > RECLAIMED_BYTES:
-                self._reclaim(self._clock())
+                self._reclaim_space(self._clock())
 
     def _read_piece(self, effect: ReadPiece) -> None:
         self._tasks.spawn(self._send_piece(effect), "sending a Raft snapshot")
@@ -599,6 +617,7 @@ class PendingRequests:
         self._clock = clock
         self._machine = machine
         self._perform = perform
+        # ``_proposals`` and ``_readers`` collect the requests of this tick, until ``_flush`` passes them to Raft.
         self._proposals: list[_Proposal] = []
         # These large proposals have not been admitted to the log yet.
         self._large: deque[_Proposal] = deque()
@@ -606,7 +625,9 @@ class PendingRequests:
         self._readers: list[Readable] = []
         # This is true if any of those reads is urgent.
         self._is_urgent = False
+        # These commands are in the log, and wait to be applied.
         self._batches: deque[_Batch] = deque()
+        # These reads wait for the voters' confirmation, under the ticket that Raft has given them.
         self._reads: deque[tuple[int, list[Readable]]] = deque()
         self._is_closed = False
 
@@ -624,9 +645,9 @@ class PendingRequests:
             proposal = self._large.popleft()
             self._admitted_bytes += sum(map(len, proposal.payloads))
             self._schedule_flush()
-            self._proposals.append(_Proposal(proposal.payloads, partial(self._settle_large, proposal)))
+            self._proposals.append(_Proposal(proposal.payloads, partial(self._finish_large, proposal)))
 
-    def _settle_large(self, proposal: _Proposal, results: list[Result] | None) -> None:
+    def _finish_large(self, proposal: _Proposal, results: list[Result] | None) -> None:
         self._admitted_bytes -= sum(map(len, proposal.payloads))
         self._admit_large()
         proposal.settled(results)
@@ -684,7 +705,8 @@ class PendingRequests:
                 _reject(batch.proposals)
                 continue
             next_index = batch.first + len(batch.results)
-            batch.results += results[next_index - first : batch.first + batch.count - first]
+            batch_end = batch.first + batch.count
+            batch.results += results[next_index - first : batch_end - first]
             if len(batch.results) < batch.count:
                 return
             batches.popleft()

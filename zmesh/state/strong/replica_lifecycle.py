@@ -581,7 +581,7 @@ class ReplicaLifecycle:
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
 
-        # A readmitted replica counts as a voter again once it has caught up.
+        # A readmitted replica is no longer reported as missing once it has caught up.
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
             self._missed_until = 0.0

@@ -102,6 +102,7 @@ class StrongServer:
         """End all watches and leases, because the member's store must not be used any more."""
         self._leases = None
         self._leaderless_since = self._clock()
+        # This ends all watches, as after loading a snapshot.
         self.restored()
 
     @property
@@ -174,13 +175,13 @@ class StrongServer:
         def notify(revision: int, events: list[KeyValue]) -> None:
             if revision == WATCH_ENDED:
                 numbers.pop(message.watch, None)
-                reply(WatchBroken(message.watch, 0))
+                reply(WatchBroken(message.watch, oldest=0))
             else:
                 reply(KeyEvents(message.watch, revision, events))
 
         watched = Range(message.key) if message.is_prefix else Get(message.key)
         if self._is_leaderless(self._clock()):
-            reply(WatchBroken(message.watch, 0))
+            reply(WatchBroken(message.watch, oldest=0))
             return
         number = watches.add(watched, message.since, notify)
         if isinstance(number, Compacted):
@@ -197,7 +198,7 @@ class StrongServer:
         """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
         for watch in list(self._numbers.get(node_id, ())):
             self._unwatch(node_id, CancelWatch(watch), reply)
-            reply(WatchBroken(watch, 0))
+            reply(WatchBroken(watch, oldest=0))
         self._numbers.pop(node_id, None)
 
     def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
@@ -259,6 +260,7 @@ class StrongServer:
 
     def applied(self, done: Iterable[tuple[Command, Result]], term: int) -> None:
         """Update the leases and watches after entries of one term were applied, with these results."""
+        # A new leader starts to time the leases at the first entry of its own term (see ``LeaseTimers``).
         if self._leases is None and term == self._led_term and self._open_replica.is_leader:
             self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
             self._key_expiry = KeyExpiry(self._clock(), self._open_replica.store, self._leases)
@@ -409,8 +411,9 @@ class WatchServer:
             if number not in self._callbacks:
                 continue  # A watcher that was notified just now has ended this watch.
             first, notify = self._callbacks[number]
-            if changes := [event for event in changes if event.mod_revision >= first]:
-                notify(revision, changes)
+            wanted = [event for event in changes if event.mod_revision >= first]
+            if wanted:
+                notify(revision, wanted)
 
     def restored(self, store: KeyValueStore) -> None:
         """End all watches, because the store was built from a snapshot and has no history."""

@@ -50,8 +50,8 @@ class RaftLog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._chain = DependentWrites(journal)
-        self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
-        self.incoming = SnapshotTable(journal, self._submit, (3, 4))
+        self.snapshots = SnapshotTable(journal, self._submit_alone, _OWN_SNAPSHOT_NUMBERS)
+        self.incoming = SnapshotTable(journal, self._submit, _INCOMING_SNAPSHOT_NUMBERS)
         self.values = ValueTable(journal)
         # The last written row is remembered as its position, its head, and the index after its entries.
         self._last_row: tuple[int, bytes, int] | None = None
@@ -86,6 +86,7 @@ class RaftLog:
             )
             rows.append(_pack_entries(batch))
             end = batch.end
+
         is_plain = len(rows) == 1 and hard_state is None and not truncate_from
         # A plain append directly behind the last written row needs only one statement, with these parameters.
         fast_append = None
@@ -133,7 +134,7 @@ class RaftLog:
                 connection.execute(f"DELETE FROM {table}")  # noqa: S608  # the names above
             write_hard_state(connection, hard_state)
 
-        self._admit(write, done)
+        self._write_and_clear_damage(write, done)
 
     def bootstrap_new_group(self, group_id: bytes, node: str, done: Done[None] | None = None) -> None:
         """Make a restored file the only member of a new group, if no voter of the old group is left.
@@ -146,7 +147,7 @@ class RaftLog:
             state = stored or StoredHardState(0, "", 0, group_id, node)
             write_hard_state(connection, StoredHardState(state.term + 1, "", state.commit, group_id, node))
 
-        self._admit(write, done)
+        self._write_and_clear_damage(write, done)
 
     def _submit(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Write in order: after a failure, the writes behind it fail too."""
@@ -162,14 +163,14 @@ class RaftLog:
                 f"the Raft log {self._journal.path} is not usable ({self.damage}): wait until the leader has added "
                 "this node again"
             )
-        self._explained(work, connection)
+        self._run_explaining_damage(work, connection)
 
-    def _admit(self, write: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+    def _write_and_clear_damage(self, write: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Execute a write that makes the file usable again."""
         before = self.damage
 
         def admit(connection: sqlite3.Connection) -> None:
-            self._explained(write, connection)
+            self._run_explaining_damage(write, connection)
             unmark(connection, [_WHOLE])
             self.damage = ""
 
@@ -182,9 +183,9 @@ class RaftLog:
         self._chain.submit(admit, on_done)
 
     def _load(self, connection: sqlite3.Connection) -> StoredLog:
-        return StoredLog(None, None, []) if self.is_damaged else self._explained(_read, connection)
+        return StoredLog(None, None, []) if self.is_damaged else self._run_explaining_damage(_read, connection)
 
-    def _explained(self, read: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
+    def _run_explaining_damage(self, read: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         try:
             return read(connection)
         except Unreadable as error:
@@ -312,6 +313,7 @@ def truncate(connection: sqlite3.Connection, first: int) -> None:
     before = _row_before(connection, first)
     connection.execute("DELETE FROM entries WHERE position >= ?", (first,))
     if before is not None and before.end > first:
+        # The cut goes through this row, so it is rewritten with the entries that stay.
         connection.execute("DELETE FROM entries WHERE position = ?", (before.first,))
         _INSERT.run(connection, [_pack_entries(before._replace(payloads=before.payloads[: first - before.first]))])
 
@@ -351,19 +353,21 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
         if batch is None:
             damaged.append(position)
         elif batch.end > after + 1:
-            _add(found, batch, after)
+            _merge_batch(found, batch, after)
     if damaged:
         raise Unreadable(
             f"the Raft log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}"
         )
-    if found and (found[0].first != after + 1 or any(earlier.end != later.first for earlier, later in pairwise(found))):
+    lacks_beginning = bool(found) and found[0].first != after + 1
+    has_gap = any(earlier.end != later.first for earlier, later in pairwise(found))
+    if lacks_beginning or has_gap:
         raise Unreadable("entries of the Raft log are missing")
     if any(earlier.term > later.term for earlier, later in pairwise(found)):
         raise Unreadable("entries of the Raft log have lower terms than the entries before them")
     return found
 
 
-def _add(found: list[StoredEntries], batch: StoredEntries, after: int) -> None:
+def _merge_batch(found: list[StoredEntries], batch: StoredEntries, after: int) -> None:
     """Add the entries that are not in the snapshot. Entries that continue the last section are merged into it."""
     first, term, kind, payloads = batch
     if first <= after:
@@ -462,6 +466,8 @@ def _unpack_hard_state(body: object, checksum: object) -> StoredHardState | None
 # one. This node's own snapshot and the leader's may be written at the same time. So that their pieces never mix, the
 # node's own snapshots have the number 1 or 2, and the leader's have 3 or 4.
 
+_OWN_SNAPSHOT_NUMBERS: Final = (1, 2)
+_INCOMING_SNAPSHOT_NUMBERS: Final = (3, 4)
 # A piece is limited to this size, so that other writes never wait long for it.
 MAX_PIECE_BYTES: Final = 1 << 20
 SNAPSHOT_TABLES: Final = (
@@ -571,6 +577,7 @@ class SnapshotTable:
             number and count == snapshot.pieces,
             "a Raft snapshot was finished, but was never started or is missing chunks",
         )
+
         old, present = read_snapshot(connection)
         old_index = 0
         old_term = 0
@@ -580,6 +587,7 @@ class SnapshotTable:
         if old_index > snapshot.last_index:
             _delete_pieces(connection, number)
             return
+
         head = (
             _SNAPSHOT_HEAD.pack(number, snapshot.last_index, snapshot.last_term, snapshot.pieces)
             + snapshot.configuration
@@ -587,6 +595,7 @@ class SnapshotTable:
         connection.execute("DELETE FROM snapshot")
         connection.execute("INSERT INTO snapshot VALUES (?, ?, ?)", (number, head, crc32(head)))
         _delete_pieces(connection, old)
+
         # The present snapshot's last entry may be gone from the log. Keep the log if the new snapshot ends with the
         # same entry.
         has_same_end = old_index == snapshot.last_index and old_term == snapshot.last_term
@@ -627,7 +636,8 @@ def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
     for data, checksum in connection.execute("SELECT data, checksum FROM pieces WHERE row = ?", (row,)).fetchall():
         if isinstance(data, bytes) and _checksum(row, data) == checksum:
             return data
-    name = f"large value {row - _VALUES}" if row > _VALUES else f"chunk {row & (1 << _PIECE_BITS) - 1}"
+    piece = row % (1 << _PIECE_BITS)
+    name = f"large value {row - _VALUES}" if row > _VALUES else f"chunk {piece}"
     raise Unreadable(f"{name} of the Raft snapshot is corrupt or missing")
 
 

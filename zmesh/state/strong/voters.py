@@ -6,6 +6,9 @@ for a *probation* time before they get a vote.
 
 A *spare* node is one that could replace a voter. A node is *relayed* if the voters can reach it only through a relay,
 which makes it a worse voter.
+
+Start reading at ``choose_voters``, which picks the ideal voters from a list of nodes, regardless of time.
+``VoterPlanner.plan_next`` adds the delays, and moves the group towards that ideal in safe steps.
 """
 
 from __future__ import annotations
@@ -116,7 +119,7 @@ def available_nodes(
     for record in records:
         node = AvailableNode.of(record)
         if node.is_relayed and node.name in voters:
-            node = node._replace(is_relayed=_is_hidden(record, voting, records))
+            node = node._replace(is_relayed=_is_behind_nat(record, voting, records))
         elif node.is_relayed:
             is_reported = any(node.name in voter.relayed_members for voter in voting)
             node = node._replace(is_relayed=is_reported or not is_direct(node.name))
@@ -124,11 +127,11 @@ def available_nodes(
     return nodes
 
 
-def _is_hidden(voter: NodeRecord, voting: Sequence[NodeRecord], records: Sequence[NodeRecord]) -> bool:
+def _is_behind_nat(voter: NodeRecord, voting: Sequence[NodeRecord], records: Sequence[NodeRecord]) -> bool:
     """Whether a voter is behind a NAT or a firewall: it dials another voter that cannot dial it.
 
     If two voters cannot dial each other, the network between them is cut, and neither is the worse voter. While one
-    machine has all votes, it counts as hidden if none of the members that could vote instead can dial it.
+    machine has all votes, it is behind a NAT if none of the members that could vote instead can dial it.
     """
     others = [other for other in voting if other.machine != voter.machine]
     if others:
@@ -240,7 +243,8 @@ class _RelayedNodes:
                 self._relayed_from[name] = before.get(name, now + delay_s)
             elif name in before and name not in voters:
                 since = direct_since.get(name, now)
-                if now - since < min(self._settings.stay_s, since - before[name]):
+                was_relayed_s = since - before[name]
+                if now - since < min(self._settings.stay_s, was_relayed_s):
                     self._relayed_from[name] = before[name]
                     self._direct_since[name] = since
 
@@ -251,10 +255,11 @@ class _RelayedNodes:
         would briefly look like the only good voter.
         """
         is_due = all(at <= now for at in self._relayed_from.values())
-        return [
-            node._replace(is_relayed=is_due or node.name not in voters) if node.name in self._relayed_from else node
-            for node in nodes
-        ]
+        marked = list(nodes)
+        for index, node in enumerate(nodes):
+            if node.name in self._relayed_from:
+                marked[index] = node._replace(is_relayed=is_due or node.name not in voters)
+        return marked
 
 
 class _SpareNodes:
@@ -311,16 +316,17 @@ class VoterPlanner:
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
+        # ``see`` was first called at this time.
         self._began_at: float | None = None
         # A single voter last became three at this time, on the way to more.
-        self._grown_at = -inf
+        self._grew_to_three_at = -inf
         self._up_since: dict[str, float] = {}
         # Only members are tracked while they are gone.
         self._gone_since: dict[str, float] = {}
         # These are the voters that this node has seen, in order. Each maps to the time when it was last up.
-        self._voted: dict[str, float] = {}
+        self._voter_last_up_at: dict[str, float] = {}
         # Each of them was away for this long before it came back.
-        self._away_s: dict[str, float] = {}
+        self._downtime_s: dict[str, float] = {}
         self._requested_counts: dict[str, _CountRequest] = {}
         self._relayed = _RelayedNodes(settings)
         self._spares = _SpareNodes(settings)
@@ -335,28 +341,32 @@ class VoterPlanner:
         self._relayed.see(now, available, voters)
         self._spares.see(now, available, voters)
         for name in voters:
-            self._voted.setdefault(name, began_at)
+            self._voter_last_up_at.setdefault(name, began_at)
+
         # The last call may be long ago, and the nodes that were up then have been up until now.
-        self._voted |= {name: now for name in self._voted if name in self._up_since}
+        self._voter_last_up_at |= {name: now for name in self._voter_last_up_at if name in self._up_since}
         self._requested_counts |= {
             name: _CountRequest(request.count, now)
             for name, request in self._requested_counts.items()
             if name in self._up_since
         }
+
         # Note how long each returning voter was down, because that determines its probation.
         for node in available:
-            if node.name in self._voted:
+            if node.name in self._voter_last_up_at:
                 if node.name not in self._up_since:
-                    self._away_s[node.name] = now - self._voted[node.name]
-                self._voted[node.name] = now
-        if len(self._voted) > MAX_PAST_VOTERS:
-            oldest = min(self._voted, key=self._voted.__getitem__)
-            del self._voted[oldest]
-            self._away_s.pop(oldest, None)
+                    self._downtime_s[node.name] = now - self._voter_last_up_at[node.name]
+                self._voter_last_up_at[node.name] = now
+        if len(self._voter_last_up_at) > MAX_PAST_VOTERS:
+            oldest = min(self._voter_last_up_at, key=self._voter_last_up_at.__getitem__)
+            del self._voter_last_up_at[oldest]
+            self._downtime_s.pop(oldest, None)
+
         self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
         running = self._up_since
         # A member may return while another node leads. Its next outage must not count from the previous one.
         self._gone_since = {name: since for name, since in self._gone_since.items() if name not in running}
+
         # A node's voter count still applies for ``drop_after_s`` after the node has gone down.
         cutoff = now - self._settings.drop_after_s
         self._requested_counts = {
@@ -384,7 +394,7 @@ class VoterPlanner:
 
     def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
         """The stored past voters, and then the other voters that this node has seen."""
-        past_voters = list(dict.fromkeys((*stored, *self._voted)))
+        past_voters = list(dict.fromkeys((*stored, *self._voter_last_up_at)))
         excess = len(past_voters) - MAX_PAST_VOTERS
         if excess <= 0:
             return tuple(past_voters)
@@ -410,55 +420,74 @@ class VoterPlanner:
         voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
         gone = [name for name in present.members if name not in self._up_since]
         self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
-        # The candidates narrow in steps. A *fit* node is undamaged, a *settled* one may become a learner, a *proven*
-        # one has passed its probation, and an *able* one also has the log.
-        fit = [node for node in self._relayed.marked(now, available, present.voters) if node.name not in damaged]
+
+        # Step 1: find the nodes that have been up for long enough to get a replica, and to get a vote.
+        nodes = self._relayed.marked(now, available, present.voters)
+        undamaged = [node for node in nodes if node.name not in damaged]
         if successors is None:
-            settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, voter_plan)]
-            proven = [node for node in settled if self._has_stayed(now, node, present, available, voter_plan)]
+            may_learn = [
+                node
+                for node in undamaged
+                if node.name in present.voters or self._may_become_learner(now, node, voter_plan)
+            ]
+            past_probation = [
+                node for node in may_learn if self._has_passed_probation(now, node, present, available, voter_plan)
+            ]
         else:
-            settled = [node for node in fit if node.name in successors]
-            proven = settled
+            may_learn = [node for node in undamaged if node.name in successors]
+            past_probation = may_learn
+
+        # Step 2: give a replica to each node that will vote once it has the log, or once its probation has ended.
         count = self._max_voters(present.voters)
-        # These nodes will be the voters once they have the log.
-        soon = choose_voters(proven, voter_plan, count)
-        desired = list(dict.fromkeys((*soon, *choose_voters(settled, voter_plan, count))))
-        members = self._members(now, present, desired, settled, damaged, voter_plan)
-        # New members get the log as learners before they vote.
-        if missing := [name for name in members if name not in present.members]:
-            return PlannedMembers(present.voters, (*present.learners, *missing))
-        ready = [node.name for node in proven if is_ready.get(node.name) and (node.name in soon or not node.is_relayed)]
-        able = [node for node in proven if node.name in present.voters or node.name in ready]
-        voters = choose_voters(able, voter_plan, count)
+        upcoming_voters = choose_voters(past_probation, voter_plan, count)
+        eventual_voters = choose_voters(may_learn, voter_plan, count)
+        desired = list(dict.fromkeys((*upcoming_voters, *eventual_voters)))
+        members = self._choose_members(now, present, desired, may_learn, damaged, voter_plan)
+        new_learners = [name for name in members if name not in present.members]
+        if new_learners:
+            return PlannedMembers(present.voters, (*present.learners, *new_learners))
+
+        # Step 3: choose the voters among the nodes that have the log now.
+        # A relayed node must not get a vote merely because it has caught up before a better node.
+        promotable = [
+            node.name
+            for node in past_probation
+            if is_ready.get(node.name) and (node.name in upcoming_voters or not node.is_relayed)
+        ]
+        eligible = [node for node in past_probation if node.name in present.voters or node.name in promotable]
+        voters = choose_voters(eligible, voter_plan, count)
+
+        # Step 4: postpone or limit that change if it would be hasty.
         if not voters and any(name in damaged for name in present.voters):
             # No node qualifies, but a damaged voter must go. Keep one undamaged voter that is up.
-            voters = [node.name for node in fit if node.name in present.voters][:1]
+            voters = [node.name for node in undamaged if node.name in present.voters][:1]
             if not voters:
                 return None
-        elif (
-            not voters
-            or self._should_wait(now, present, voters, soon, damaged, voter_plan)
-            or (len(voters) < MIN_VOTERS and self._awaits_spare(now, present, fit, damaged, voter_plan))
-        ):
+        elif not voters or self._should_wait(now, present, voters, upcoming_voters, damaged, voter_plan):
+            voters = list(present.voters)
+        elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, undamaged, damaged, voter_plan):
+            # A spare node may soon make it unnecessary to shrink to one voter.
             voters = list(present.voters)
         elif len(present.voters) == 1 and len(voters) > MIN_VOTERS and successors is None:
             # Grow from one voter to three first. A majority of five would depend on more nodes that have never voted,
             # whereas a majority of three needs only one of them.
             voters = voters[:MIN_VOTERS]
-            self._grown_at = now
-        elif len(voters) > len(present.voters) and now < self._grown_at + self._settings.settle_s:
+            self._grew_to_three_at = now
+        elif len(voters) > len(present.voters) and now < self._grew_to_three_at + self._settings.settle_s:
             # The group has only just grown to three voters. Wait before it grows further.
             voters = list(present.voters)
+
         learners = tuple(name for name in members if name not in voters)
-        is_same = (sorted(voters), sorted(learners)) == (sorted(present.voters), sorted(present.learners))
-        return None if is_same else PlannedMembers(tuple(voters), learners)
+        if sorted(voters) == sorted(present.voters) and sorted(learners) == sorted(present.learners):
+            return None
+        return PlannedMembers(tuple(voters), learners)
 
     def _should_wait(
         self,
         now: float,
         present: Configuration,
         voters: Sequence[str],
-        soon: Sequence[str],
+        upcoming_voters: Sequence[str],
         damaged: Container[str],
         voter_plan: VoterPlan,
     ) -> bool:
@@ -466,17 +495,22 @@ class VoterPlanner:
         gone = [name for name in present.voters if name in self._gone_since]
         if any(name in damaged for name in present.voters) or any(map(voter_plan.is_removed, gone)):
             return False
+
+        # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
         is_reduction = len(voters) < len(present.voters)
-        are_more_voters_coming = is_reduction and len(soon) > len(voters)
+        are_more_voters_coming = is_reduction and len(upcoming_voters) > len(voters)
         is_operator_request = any(map(voter_plan.is_removed, present.voters)) or any(
             voter_plan.is_added(name) and name not in present.voters for name in voters
         )
         if not gone or is_operator_request:
             return are_more_voters_coming
+
+        # Otherwise, give the voter that went down last some time to return.
         gone_s = now - max(self._gone_since[name] for name in gone)
         # Fewer voters can be safer: three voters that are all up survive another failure, but five voters of which two
         # are down do not.
-        is_safer = len(voters) >= MIN_VOTERS and 2 * (len(gone) + 1) > len(present.voters)
+        is_next_failure_fatal = 2 * (len(gone) + 1) > len(present.voters)
+        is_safer = len(voters) >= MIN_VOTERS and is_next_failure_fatal
         if is_reduction and not is_safer:
             return gone_s < self._settings.drop_after_s
         return gone_s < self._settings.replace_after_s
@@ -485,7 +519,7 @@ class VoterPlanner:
         self,
         now: float,
         present: Configuration,
-        fit: Sequence[AvailableNode],
+        undamaged: Sequence[AvailableNode],
         damaged: Container[str],
         voter_plan: VoterPlan,
     ) -> bool:
@@ -493,17 +527,17 @@ class VoterPlanner:
         is_urgent = any(name in damaged or voter_plan.is_removed(name) for name in present.voters)
         if is_urgent or len(present.voters) < MIN_VOTERS:
             return False
-        candidates = [node for node in fit if node.name in present.voters]
+        candidates = [node for node in undamaged if node.name in present.voters]
         candidates += [node for node in self._spares.nodes if node.name not in damaged]
         expected = choose_voters(candidates, voter_plan, self._max_voters(present.voters))
         return len(expected) >= MIN_VOTERS and self._spares.keep_waiting(now)
 
-    def _members(
+    def _choose_members(
         self,
         now: float,
         present: Configuration,
         desired: Sequence[str],
-        settled: Sequence[AvailableNode],
+        may_learn: Sequence[AvailableNode],
         damaged: Container[str],
         voter_plan: VoterPlan,
     ) -> list[str]:
@@ -511,31 +545,34 @@ class VoterPlanner:
         gone_s = {name: now - since for name, since in self._gone_since.items()}
         # A member that is down is dropped after ``drop_after_s``. Another node may take its place sooner, after
         # ``replace_after_s``.
-        remaining = [
-            name
-            for name in present.members
-            if name not in damaged
-            and gone_s.get(name, 0.0) < self._settings.drop_after_s
-            and not (name in gone_s and voter_plan.is_removed(name))
-        ]
+        remaining = []
+        for name in present.members:
+            if name in damaged or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
+                continue
+            # There is no reason to wait for a member that the operator has removed.
+            if name in gone_s and voter_plan.is_removed(name):
+                continue
+            remaining.append(name)
         members = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
         members = list(dict.fromkeys((*desired, *members)))[:MAX_MEMBERS]
+
         # Fill up to the minimum number of replicas, preferring machines that have none.
         while len(members) < MIN_VOTERS:
-            others = [node for node in settled if node.name not in members]
+            others = [node for node in may_learn if node.name not in members]
             if not others:
                 break
-            used = [node.machine for node in settled if node.name in members]
+            used = [node.machine for node in may_learn if node.name in members]
             best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
             members.append(best.name)
+
         # Members that are down keep the places for which there is no running node.
         vacancies = max(0, MIN_VOTERS - len(members))
         return members + [name for name in remaining if name not in members][:vacancies]
 
-    def _has_settled(self, now: float, node: AvailableNode, voter_plan: VoterPlan) -> bool:
+    def _may_become_learner(self, now: float, node: AvailableNode, voter_plan: VoterPlan) -> bool:
         return voter_plan.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
 
-    def _has_stayed(
+    def _has_passed_probation(
         self,
         now: float,
         node: AvailableNode,
@@ -546,13 +583,14 @@ class VoterPlanner:
         """Whether a node has passed its probation. Two short-lived voters would take the majority with them."""
         if node.name in present.voters or voter_plan.is_added(node.name):
             return True
-        if node.voter_preference == VoterPreference.STAYS and not any(
-            other.machine == node.machine and other.name in present.voters for other in available
-        ):
-            return True
-        return self._unproven_s(now, node.name, voter_plan) <= 0
+        # A node that declares that it stays needs no probation, unless its machine already has a vote.
+        if node.voter_preference == VoterPreference.STAYS:
+            machine_votes = any(other.machine == node.machine and other.name in present.voters for other in available)
+            if not machine_votes:
+                return True
+        return self._probation_left_s(now, node.name, voter_plan) <= 0
 
-    def _unproven_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
+    def _probation_left_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
         """Return the rest of a node's probation.
 
         The probation equals the time that this node had been up when the node ``name`` appeared, so nodes that start
@@ -562,7 +600,7 @@ class VoterPlanner:
         since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
         if name in voter_plan.past_voters:
-            needed_s = self._away_s.get(name, needed_s) / PROBATION_DIVISOR
+            needed_s = self._downtime_s.get(name, needed_s) / PROBATION_DIVISOR
         return min(self._settings.stay_s, needed_s) - (now - since)
 
     # -- on a voter that leaves ----------------------------------------------------------------------------------------
@@ -587,16 +625,14 @@ class VoterPlanner:
         def is_trusted(node: AvailableNode) -> bool:
             if node.is_relayed and not (own.is_relayed or voter_plan.is_added(node.name)):
                 return False  # It may be a laptop that is asleep when this node returns.
-            if (
-                node.name in voter_plan.past_voters
-                or voter_plan.is_added(node.name)
-                or node.voter_preference == VoterPreference.STAYS
-            ):
+            was_chosen = node.name in voter_plan.past_voters or voter_plan.is_added(node.name)
+            if was_chosen or node.voter_preference == VoterPreference.STAYS:
                 return True
-            is_lesser = node.rank > own.rank and (
-                node.machine == own.machine or node.voter_preference == VoterPreference.WORKER
-            )
-            return not is_lesser and self._unproven_s(now, node.name, voter_plan) <= self._settings.together_s
+            is_less_likely_to_stay = node.rank > own.rank
+            is_worker = node.voter_preference == VoterPreference.WORKER
+            if is_less_likely_to_stay and (node.machine == own.machine or is_worker):
+                return False
+            return self._probation_left_s(now, node.name, voter_plan) <= self._settings.together_s
 
         return [node.name for node in others if voter_plan.may_vote(node) and is_trusted(node)]
 
@@ -612,25 +648,30 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     if not allowed:
         return []
     added = [node for node in allowed if voter_plan.is_added(node.name)]
+
     # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
-    rank = allowed[0].rank
+    worst_rank = max(allowed[0].rank, RANKS[VoterPreference.UNNAMED])
     has_direct = not all(node.is_relayed for node in allowed)
-    usable = [node for node in allowed if node in added or not (node.is_relayed and has_direct)]
-    candidates = [
-        node
-        for node in usable
-        if node in added
-        or node.rank <= max(rank, RANKS[VoterPreference.UNNAMED])
+    candidates = []
+    for node in allowed:
+        if node in added:
+            candidates.append(node)
+        elif node.is_relayed and has_direct:
+            continue
         # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
-        or voter_plan.seniority_of_machine(node.name) < MAX_PAST_VOTERS
-    ]
+        elif node.rank <= worst_rank or voter_plan.seniority_of_machine(node.name) < MAX_PAST_VOTERS:
+            candidates.append(node)
+
+    # Spread the votes over machines. If there are too few machines, use only the best one.
     chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
     if len(chosen) < MIN_VOTERS:
         first = chosen[0]
         chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
         chosen = chosen[: count or MIN_VOTERS]
-    # The number of nodes that the operator has added is rounded up to an odd number.
-    size = max(_round_down_to_odd(len(chosen)), _round_down_to_odd(len(added) + 1))
+
+    # Every node that the operator has added should vote, so their number is rounded up instead of down.
+    size_for_added = _round_down_to_odd(len(added) + 1)
+    size = max(_round_down_to_odd(len(chosen)), size_for_added)
     spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
     # Take the operator's nodes first, then the chosen ones, and fill up to ``size`` with the next best.
     names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
@@ -647,6 +688,7 @@ def shortlist(
         nodes, key=lambda node: (not may_hold(node.name), not voter_plan.may_vote(node), voter_plan.preference(node))
     )
     # Votes are spread over machines and zones, so the zones also take turns to nominate their best machines.
+    # Each machine maps to its place within its zone, its place among all machines, and its best node.
     turns: dict[str, tuple[int, int, str]] = {}
     nominated = Counter[str]()
     for node in ranked:

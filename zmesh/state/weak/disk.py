@@ -209,6 +209,9 @@ def _change_of(number: int, commit: Commit) -> ShardChange:
     rows = {row.row_key: encode_items(row.items) if row.items else None for row in commit.rows}
     if commit.writers is None:
         return ShardChange(number, encode_context(commit.context, commit.last_counter), rows)
+
+    # The shard is split: each writer's entry of the context has a row of its own, under the empty key.
     for writer in commit.writers:
-        rows[ItemRow("", ItemKind.COUNTER, writer.encode(), ()).row_key] = encode_entry(commit.context, writer)
+        row_key = ItemRow("", ItemKind.COUNTER, writer.encode(), ()).row_key
+        rows[row_key] = encode_entry(commit.context, writer)
     return ShardChange(number, encode_context(CausalContext(), commit.last_counter), rows, is_split=True)

@@ -55,8 +55,9 @@ class ItemTtls:
         self._steps = steps
         self._committer = committer
         self._copies: Mapping[int, ShardCopy] = {}
+        # This is the sum of all steps: the wall clock minus the steady clock.
         self._offset_ms = steps.offset_ms()
-        # Both are keyed by shard number and dot.
+        # These have the ttls of present items, and of recently removed ones. Both are keyed by shard number and dot.
         self._running: dict[tuple[int, Dot], _RunningTtl] = {}
         self._removed: dict[tuple[int, Dot], _RunningTtl] = {}
         self._pruned_at = 0.0
@@ -75,6 +76,7 @@ class ItemTtls:
 
     def follow_clock(self) -> int:
         """Like ``now_ms``, but also notices a step while no ttl is running. Use this to compute a new expiry."""
+        # After a step, the clock is read again, so that the result and the offset belong together.
         while True:
             now_ms = self._wall_ms()
             offset_ms = self._steps.offset_ms()
@@ -97,13 +99,15 @@ class ItemTtls:
         if ttl is None:
             return None
         now_ms = self.follow_clock()
-        return max(-MAX_LEFT_MS, min(ttl.ends_at_ms + self._offset_ms - now_ms, MAX_LEFT_MS))
+        left_ms = ttl.ends_at_ms + self._offset_ms - now_ms
+        return max(-MAX_LEFT_MS, min(left_ms, MAX_LEFT_MS))
 
     def _item(self, number: int, key: str, dot: Dot) -> CrdtItem | None:
         copy = self._copies.get(number)
         return None if copy is None else copy.shard.items(key).get(dot)
 
     def _correct(self, number: int, dot: Dot, ttl: _RunningTtl) -> None:
+        """Set an item's ``expires_ms`` to the end of its ttl on the wall clock, but not before its original value."""
         item = self._item(number, ttl.key, dot)
         # Before its commit, an item can be amended by a write without a ttl.
         if item is None or not item.expires_ms:
@@ -129,7 +133,7 @@ class ItemTtls:
 
     def add_to(self, message: ItemMessage) -> ItemMessage:
         """Return a message with the remaining ttls of its items."""
-        if not self:
+        if not self._running and not self._removed:
             return message
         ttls_ms = tuple(self.left_ms(message.shard, item.dot) for _, item in _expiring_items(message))
         return replace(message, ttls_ms=ttls_ms)
@@ -143,6 +147,7 @@ class ItemTtls:
         ]
 
     def start_received(self, received: list[ReceivedTtl]) -> None:
+        """Start to count the ttls that ``new_in`` has returned, for the items that the merge has added."""
         if not received:
             return
         now_ms = self.follow_clock()

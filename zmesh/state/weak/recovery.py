@@ -51,14 +51,15 @@ class RollbackRecovery:
         # For shards that are written under the fresh replica id, this has the last counter of the disk's replica id.
         self._own_counters: dict[int, int] = {}
         self._is_behind = False  # The disk's serial was outdated, and some shards have not caught up yet.
-        self._has_reported = False
+        self._has_reported_rollback = False
 
     def open(self, disk: ShardsDisk) -> None:
         """Read what the disk has recorded about its own past."""
         self._disk = disk
         self.incomplete.add(disk.incomplete)
         self._history = DiskHistory(self._own, disk, self._wall_ms)
-        self.unverified = dict.fromkeys(range(SHARDS) if self._history.former else (), False)
+        # Only the partners of earlier runs can know dots that the disk has forgotten.
+        self.unverified = dict.fromkeys(range(SHARDS), False) if self._history.former else {}
         self._is_open = True
 
     def close(self) -> None:
@@ -78,11 +79,11 @@ class RollbackRecovery:
 
     def check_rollback(self, shard: Shard) -> None:
         """Report a rollback, once, if another node knew dots of this node that the disk lacks."""
-        if shard.was_rolled_back and not self._has_reported:
+        if shard.was_rolled_back and not self._has_reported_rollback:
             self._report_rollback()
 
     def _report_rollback(self) -> None:
-        self._has_reported = True
+        self._has_reported_rollback = True
         reason = (
             "this node's files are out of date, as after a virtual machine is rolled back to a snapshot: the lost "
             "shared state is being fetched from other nodes. In future, restore backups made by 'zmesh state backup' "
@@ -167,8 +168,9 @@ class RollbackRecovery:
         if number not in self.unverified:
             return
         was_merged = self.unverified.pop(number)
-        is_unknown = not was_merged and not self._shard_map.is_alone(number)
-        if (is_missing or is_unknown) and self._history.may_write_fresh:
+        is_unanswered = not was_merged and not self._shard_map.is_alone(number)
+        is_counter_uncertain = is_missing or is_unanswered
+        if is_counter_uncertain and self._history.may_write_fresh:
             self._own_counters[number] = shard.last_counter
             shard.continue_as(Dot(self._fresh_id, 0))
 
@@ -180,6 +182,7 @@ class RollbackRecovery:
         """Whether a copy has all that this node has stored under one of its ids. A copy that was dropped may not."""
         if replica_id == self._disk.replica_id:
             return shard.context.vector.get(replica_id, 0) >= self.counter_to_store(number, shard.last_counter)
+        # Writes under an earlier fresh id are all here if this is still the copy that was loaded from the disk.
         return not is_id_of_disk(replica_id) and shard is self._disk.shards.get(number)
 
     def to_store(self, number: int, commit: Commit) -> Commit:
@@ -188,6 +191,8 @@ class RollbackRecovery:
             return commit
         if commit.last_counter:
             self._history.wrote_fresh()
+
+        # If other nodes have sent writes of the disk's replica id beyond its stored counter, the disk was rolled back.
         known = commit.context.last_of(self._disk.replica_id)
         if known > self._own_counters[number]:
             self._own_counters[number] = known

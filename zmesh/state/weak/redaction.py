@@ -30,8 +30,8 @@ from zmesh.state.weak.disk import ShardsDisk
 WEAK_STORE: Final = "shards"
 
 # A row is identified by its key, kind and name.
-_Cell = tuple[str, int, bytes]
-_Dots = dict[_Cell, tuple[Dot, ...]]
+_RowId = tuple[str, int, bytes]
+_DotsByRow = dict[_RowId, tuple[Dot, ...]]
 
 
 class _ShardOnDisk:
@@ -39,9 +39,9 @@ class _ShardOnDisk:
 
     def __init__(self) -> None:
         # These unreadable items are only in memory.
-        self.omitted: _Dots = {}
+        self.omitted: _DotsByRow = {}
         # These unreadable items stay on the disk, because they may exist nowhere else.
-        self.staying: _Dots = {}
+        self.staying: _DotsByRow = {}
         # Other nodes have reported that they have stored these writes.
         self.elsewhere = CausalContext()
 
@@ -81,32 +81,38 @@ class UnreadableValues:
         rows = tuple(self._row_to_store(state, shard, row) for row in commit.rows)
         if not (self.is_restricted or state.omitted or state.staying):
             del self._shards[number]
-        return commit._replace(rows=rows, context=commit.context.without(chain(*state.omitted.values())))
+        omitted_dots = chain(*state.omitted.values())
+        return commit._replace(rows=rows, context=commit.context.without(omitted_dots))
 
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
         """Return ``row`` without the items that must stay off the disk, and record the decision in ``state``."""
-        cell = row.key, row.kind, row.name
-        omitted = set(state.omitted.pop(cell, ()))
-        # The commit that splits a shard deletes the row that had all totals of a counter after it adds the new rows.
+        row_id = row.key, row.kind, row.name
+        omitted = set(state.omitted.pop(row_id, ()))
+        # When a shard is split, a counter's one unnamed row becomes a row per writer. The new rows are committed before
+        # the old one is deleted, and inherit its omitted items.
         if row.kind == ItemKind.COUNTER:
             omitted.update(state.omitted.get((row.key, row.kind, b""), ()))
-        kept_before = state.staying.pop(cell, ())
+        kept_before = state.staying.pop(row_id, ())
         if self._may_read(row.key):
             return row
+
         # The key is unreadable. Keep only items that are on the disk already or were written by this node, and only
         # until a full replica has them.
         dots = [item.dot for item in row.items]
         on_disk = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
         written_here = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
         to_keep = {dot for dot in on_disk | written_here if not state.elsewhere.covers(dot)}
+
         # Items that leave the disk must be scrubbed. For other writers' items, the file is rewritten too.
-        if deleted := {*on_disk, *kept_before} - to_keep:
+        deleted = {*on_disk, *kept_before} - to_keep
+        if deleted:
             self.has_deleted = True
             self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
+
         if to_keep:
-            state.staying[cell] = tuple(dot for dot in dots if dot in to_keep)
+            state.staying[row_id] = tuple(dot for dot in dots if dot in to_keep)
         if len(to_keep) < len(dots):
-            state.omitted[cell] = tuple(dot for dot in dots if dot not in to_keep)
+            state.omitted[row_id] = tuple(dot for dot in dots if dot not in to_keep)
         return row._replace(items=tuple(item for item in row.items if item.dot in to_keep))
 
     def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:

@@ -73,7 +73,7 @@ class DiskHistory:
         aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
         self._marker = replace(marker, partners=aged)
         # The Raft store had this serial when the node started.
-        self._witnessed = 0
+        self._published_serial = 0
         # This is true once the leaky bucket has been charged for this process's fresh replica id.
         self._is_fresh_paid = False
         if marker.partners:
@@ -86,12 +86,12 @@ class DiskHistory:
 
     def is_behind(self, witnessed: int) -> bool:
         """Whether the disk is older than the one whose serial the Raft store has."""
-        self._witnessed = witnessed
+        self._published_serial = witnessed
         return witnessed > self._marker.serial
 
     async def next_serial(self) -> int:
         """Store a new serial for the Raft store, or return 0 if the disk fails. The disk must be up to date."""
-        serial = max(self._marker.serial, self._witnessed) + 1
+        serial = max(self._marker.serial, self._published_serial) + 1
         self._marker = replace(self._marker, serial=serial)
         stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
@@ -106,6 +106,7 @@ class DiskHistory:
 
     def meet(self, candidates: Iterable[PlacementCandidate]) -> None:
         """Remember the nodes that may get this node's writes now."""
+        # Each partner maps to the number of starts since it was last seen. With 0, it was seen during this run.
         absences = dict(self._marker.partners)
         new = [candidate for candidate in candidates if candidate.node != self._own and absences.get(candidate) != 0]
         if not new:
@@ -134,6 +135,7 @@ class DiskHistory:
         return self._is_fresh_paid or self._marker.fresh_until_ms < self._wall_ms() + FRESH_AT_ONCE * FRESH_EVERY_MS
 
     def wrote_fresh(self) -> None:
+        """Record that this process has written under its fresh replica id, which counts against the rate limit once."""
         if not self._is_fresh_paid:
             self._is_fresh_paid = True
             paid_until_ms = max(self._marker.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
@@ -152,7 +154,7 @@ class IncompleteShards:
         self._own = own
         self._shards: dict[int, None] = {}
         # Maps each shard to the nodes that it has synchronised with since the start, even before a rollback is noticed.
-        self._read: dict[int, dict[str, None]] = {}
+        self._synchronised_with: dict[int, dict[str, None]] = {}
 
     def __contains__(self, shard: int) -> bool:
         return shard in self._shards
@@ -181,22 +183,22 @@ class IncompleteShards:
 
     def synchronised(self, shard: int, node: str) -> None:
         """Record that the copy now has everything that ``node`` had."""
-        read = self._read.setdefault(shard, {})
-        if len(read) < MAX_PARTNERS or shard in self:
-            read[node] = None
+        synchronised_with = self._synchronised_with.setdefault(shard, {})
+        if len(synchronised_with) < MAX_PARTNERS or shard in self:
+            synchronised_with[node] = None
 
     def awaited(self, shard: int, groups: Groups) -> list[str]:
         """Return the unsynchronised replicas of each group that the copy has not yet heard enough from."""
         if not any(self._own in group for group in groups):
             return []  # If this node becomes a replica, it gets the shard as any new one does.
-        read = self._read.get(shard, {})
+        synchronised_with = self._synchronised_with.get(shard, {})
         awaited = dict[str, None]()
         for group in groups:
             others = [node for node in group if node != self._own]
             # Any set of this many replicas overlaps with every majority.
             needed = min(len(group) - majority(group) + 1, len(others))
-            if sum(node in read for node in others) < needed:
-                awaited |= {node: None for node in others if node not in read}
+            if sum(node in synchronised_with for node in others) < needed:
+                awaited |= {node: None for node in others if node not in synchronised_with}
         return list(awaited)
 
     def mark_complete(self, shard: int, groups: Groups) -> bool:

@@ -124,11 +124,11 @@ class Shards:
         The new context must contain this node's own counter, so that the node can write to the shard again under the
         same id.
         """
-        left = [] if context is None else [_pack_row(_shard_prefix(shard), context)]
+        remaining_rows = [] if context is None else [_pack_row(_shard_prefix(shard), context)]
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute(_DROP, _bounds(shard))
-            _PUT.run(connection, left)
+            _PUT.run(connection, remaining_rows)
 
         self._chain.submit(write, done)
 
@@ -145,7 +145,7 @@ class Shards:
         context = b""
         items = {}
         for row_key, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
-            if not _is_whole(row_key, blob, checksum):
+            if not _is_intact(row_key, blob, checksum):
                 raise JournalError(
                     f"shard {shard} of {self._journal.path} was corrupted while it was open: restart the node"
                 )
@@ -179,7 +179,7 @@ def _pack_row(row_key: bytes, blob: bytes) -> _Row:
     return row_key, blob, ((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)
 
 
-def _is_whole(row_key: object, blob: object, checksum: object) -> bool:
+def _is_intact(row_key: object, blob: object, checksum: object) -> bool:
     if not (isinstance(row_key, bytes) and isinstance(blob, bytes)):
         return False
     key_crc = crc32(row_key)  # ``_pack_row`` is inlined here, because this runs for every row of the file.
@@ -193,7 +193,7 @@ def has_intact_key(row_key: object, checksum: object) -> bool:
     return crc32(row_key) >> 1 == checksum >> _BLOB_BITS
 
 
-def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int]:
+def _find_damaged_shards(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int]:
     """Find the shards with damaged rows, and count those rows. Raises ``Unreadable``.
 
     If a row's key is damaged too, its shard lies between those of its neighbours.
@@ -203,17 +203,18 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
     last_intact_key = b"\0"
     follows_damaged_key = False
     for row_key, blob, checksum in rows:
-        is_whole = _is_whole(row_key, blob, checksum)
-        if not is_whole:
+        is_intact = _is_intact(row_key, blob, checksum)
+        if not is_intact:
             count += 1
-        if not is_whole and not has_intact_key(row_key, checksum):
+        if not is_intact and not has_intact_key(row_key, checksum):
             follows_damaged_key = True
             continue
         if row_key < last_intact_key:
             raise Unreadable("the keys in the shared state file are out of order")
+        # The first byte of a row key is its shard's number.
         if follows_damaged_key:
             shards |= dict.fromkeys(range(last_intact_key[0], row_key[0] + 1))
-        if not is_whole:
+        if not is_intact:
             shards[row_key[0]] = None
         last_intact_key = row_key
         follows_damaged_key = False
@@ -222,20 +223,20 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
     return shards, count
 
 
-def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
+def _drop_damaged_shards(connection: sqlite3.Connection) -> list[JournalLoss]:
     """Drop all shards that have a damaged row.
 
     Rows are ordered by shard and key. If a flipped bit breaks that order, SQLite's own check does not notice it, and
     its searches fail. So if any row is damaged, the whole table is written again.
     """
-    shards, count = _damaged(connection.execute(_ALL))
+    shards, count = _find_damaged_shards(connection.execute(_ALL))
     if not count:
         return []
     rows = connection.execute(_ALL).fetchall()
     kept = [
         (row_key, blob, checksum)
         for row_key, blob, checksum in rows
-        if _is_whole(row_key, blob, checksum) and row_key[0] not in shards
+        if _is_intact(row_key, blob, checksum) and row_key[0] not in shards
     ]
     connection.execute("DELETE FROM items")
     _PUT.run(connection, kept)
@@ -247,5 +248,5 @@ def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
 
 _TABLES: Final = (META_TABLE, _ITEMS_TABLE, MARKS_TABLE)
 SHARDS_FILE: Final = Schema(
-    "replicated state (CRDTs)", _TABLES, _check, parts=SHARDS, newest=_VERSION_WITH_SPLIT_SHARDS
+    "replicated state (CRDTs)", _TABLES, _drop_damaged_shards, parts=SHARDS, newest=_VERSION_WITH_SPLIT_SHARDS
 )

@@ -22,6 +22,8 @@ class ShardUse:
     """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup.
 
     It also tracks the users' *needs*: the keys, or single parts of sets and maps, whose changes this node must get.
+    A need is a pair of a key and the part's name, where None stands for the whole key. Needs age in two generations,
+    ``needs`` and ``earlier_needs``, so one that is not used for a whole period is forgotten.
     """
 
     __slots__ = (
@@ -109,7 +111,9 @@ class KeyWatchers:
         self._own = own
         self._access_check = access_check
         self._pauses = PausedWatches(incidents)
+        # Each watched key maps to the events of its watches.
         self._keys: dict[str, dict[asyncio.Event, None]] = {}
+        # The event of each prefix watch maps to its prefix, and to the keys that have changed.
         self._prefixes: dict[asyncio.Event, tuple[str, dict[str, None]]] = {}
         self.rights_version = 0  # This grows whenever this node's rights may have changed.
         self._is_closed = False

@@ -122,13 +122,16 @@ class ShardCopy(Struct):
     # An ephemeral copy is not stored on disk. It borrows a replica id, and passes the id on when it is dropped.
     is_ephemeral: bool = False
     is_replica: bool = False
+
     # These other nodes hold the shard. They include fallback replicas, and the previous replicas during a move.
     replicas: tuple[str, ...] = ()
     # These are only the replicas of the current epoch.
     placed_on: tuple[str, ...] = ()
+
     # The copy is kept while it has local users, and then until ``used_until``.
     uses: int = 0
     used_until: float = 0.0
+
     # An observer gets its changes from this replica. The string is empty if there is no home.
     home: str = ""
     # This counter rotates the comparisons among the replicas.
@@ -136,6 +139,7 @@ class ShardCopy(Struct):
     # These nodes have this node as their home. They get their next batch of changes no earlier than ``push_at``.
     observers: ShardObservers = field(default_factory=ShardObservers)
     push_at: float = 0.0
+
     # The local users need these keys. ``interests`` has their hashes, or None if all changes are needed.
     needs: tuple[Need, ...] = ()
     interests: Interests = None
@@ -144,8 +148,11 @@ class ShardCopy(Struct):
     announced: Interests = None
     # The interests have grown, and the changes that were left out before are still missing.
     is_behind: bool = False
+
     # No node writes under these replica ids any more. Each dot is the last write of its id.
     free_replica_ids: list[Dot] = field(default_factory=list)
+
+    # These nodes have described their copies in a digest.
     peers: dict[str, PeerCopy] = field(default_factory=dict)
     # These peers may have data that is not committed here. The dictionary serves as an ordered set.
     unmerged: dict[str, None] = field(default_factory=dict)
@@ -153,6 +160,7 @@ class ShardCopy(Struct):
     synchronised: dict[str, int] = field(default_factory=dict)
     # These nodes have not answered a digest yet. Each maps to the round in which the digest was sent.
     asked: dict[str, int] = field(default_factory=dict)
+
     download: Download | None = None
     page_timeout_s: float = PAGE_TIMEOUT_S
     # Missing data is downloaded at this time, unless a push has brought it by then.
@@ -164,9 +172,11 @@ class ShardCopy(Struct):
         An observer sends its own changes to its home, which forwards them, or to all replicas if they must acknowledge
         them.
         """
+        is_local = source == ""
         if not self.is_replica and not needs_acks:
-            return [] if source else [self.home]
-        is_from_replica = source != "" and source not in self.observers
+            return [self.home] if is_local else []
+        # Another replica sends its changes to all replicas itself.
+        is_from_replica = not is_local and source not in self.observers
         return [] if is_from_replica else list(self.replicas)
 
     def lacks(self, node: str) -> bool:
@@ -183,7 +193,9 @@ class ShardCopy(Struct):
 
     def catches_up_with(self, node: str) -> bool:
         """Whether this copy is behind, and that node can list what it has missed."""
-        return self.is_behind and (node in self.replicas if self.is_replica else node == self.home)
+        if not self.is_behind:
+            return False
+        return node in self.replicas if self.is_replica else node == self.home
 
     def interests_to_announce(self, few_writers: int) -> Interests:
         """Return the interests to send to the home, or None to ask for all changes.
@@ -206,9 +218,8 @@ class ShardCopy(Struct):
         own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
         # The tag is never 0, which is reserved for prompting a comparison.
         tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
-        return ShardScope(
-            tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs
-        )
+        writers = dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))
+        return ShardScope(tag, tuple(writers), self.needs)
 
     def digest(self, scope: ShardScope | None = None) -> ShardDigest:
         """Describe this copy, or its projection for another node's scope."""
@@ -244,7 +255,8 @@ class ShardCopy(Struct):
         move would cost three connections and three downloads per observer. A node that only adds to counters reads
         nothing, so it needs no second source either.
         """
-        awaits_copy = not self.synchronised and self.interests != frozenset()
+        reads_nothing = self.interests is not None and not self.interests
+        awaits_copy = not self.synchronised and not reads_nothing
         return node in self.replicas and (self.is_replica or awaits_copy)
 
     def is_known_by(self, node: str) -> bool:
@@ -276,7 +288,10 @@ class ShardCopy(Struct):
         A replica's report counts only if it was made in this epoch: a node that has become a replica since may have
         dropped its copy in between. In epoch 0 there is no agreement on the replicas, and nothing is dropped.
         """
-        if self.is_replica or self.is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
+        if self.is_replica or self.is_used(now):
+            return True
+        are_replicas_agreed = epoch and self.placed_on
+        if not are_replicas_agreed or not self.shard.is_clean:
             return True
         return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
 

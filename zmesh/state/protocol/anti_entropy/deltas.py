@@ -46,6 +46,7 @@ class DigestHistory:
             if len(context.vector) > many_writers:
                 base_serial, base = self.sent.get(described.shard, (0, context))
                 self.sent[described.shard] = serial, context
+                # The context goes in full, unless the node takes deltas and has a base from which it has only grown.
                 bases[described.shard] = 0
                 if self.takes_deltas and base_serial and context.includes(base):
                     bases[described.shard] = base_serial
@@ -61,7 +62,8 @@ class DigestHistory:
         bases = dict(digest.bases)
         for described in digest.shards:
             number = described.shard
-            if base_serial := bases.get(number):
+            base_serial = bases.get(number)
+            if base_serial:
                 serial, context = self._received.get(number, (0, described.context))
                 if serial != base_serial:
                     unknown.append(number)
@@ -144,7 +146,8 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
     """Undo ``with_patches``, or return None if a base is unknown here. Raises ``ProtocolViolation``."""
     added = []
     for item in change.added:
-        if item.kind != ItemKind.VERSIONED or isinstance(item.value, bytes) or not item.clock:
+        is_patch = item.kind == ItemKind.VERSIONED and not isinstance(item.value, bytes) and bool(item.clock)
+        if not is_patch:
             added.append(item)
         elif not shard.context.covers(item.dot):
             base_dot = item.clock[0]

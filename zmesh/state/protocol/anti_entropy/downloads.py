@@ -65,6 +65,7 @@ class ShardDownloads:
     def advance(self, now: float) -> None:
         """Begin downloads that are due, and move those without progress to other nodes."""
         for copy in self._copies.values():
+            # If a page is overdue, give the download up once another node has the data, or the request must be lost.
             download = copy.download
             if download is not None and download.deadline is not None and download.deadline <= now:
                 download.is_late = True
@@ -74,14 +75,17 @@ class ShardDownloads:
                     copy.page_timeout_s = min(2 * copy.page_timeout_s, LOST_AFTER_S)
                     copy.download = None
                     copy.download_at = now
-            if copy.download_at is not None and copy.download_at <= now and self.may_start():
+
+            # Start a download from any node that has the missing data.
+            is_due = copy.download_at is not None and copy.download_at <= now
+            if is_due and self.may_start():
                 copy.download_at = None
                 node = copy.find_source()
                 if node is not None and copy.download is None:
                     peer = copy.peers[node]
                     is_projected = peer.is_projected and copy.announced is not None
                     scope = copy.scope(*peer.context.replica_ids) if is_projected else None
-                    copy.download = Download(node, None, copy.announced, scope)
+                    copy.download = Download(node, deadline=None, interests=copy.announced, scope=scope)
                     self.request_page(now, copy, copy.download)
 
     def may_start(self) -> bool:
@@ -90,22 +94,28 @@ class ShardDownloads:
 
     def request_page(self, now: float, copy: ShardCopy, download: Download) -> None:
         """Request the next page, unless the download has ended."""
-        if copy.download is download:
-            download.requested_at = now
-            download.deadline = now + copy.page_timeout_s
-            buckets = copy.shard.hashes.buckets()
-            download.total = total_of(buckets)
-            context = copy.shard.committed_context
-            peer = copy.peers.get(download.node)
-            if peer is not None and peer.scope is not None:
-                context = context.of_writers(peer.scope.replica_ids)
-            scope = download.scope
-            if scope is not None:
-                # The page must cover each writer that has an item here, or that an earlier page has covered.
-                writers = (*scope.replica_ids, *context.replica_ids, *(download.context or context).replica_ids)
-                scope = replace(scope, replica_ids=tuple(dict.fromkeys(writers)))
-            request = PageRequest(copy.number, context.shortened(MAX_SPANS), buckets, download.after, scope)
-            self._effects.send(download.node, request)
+        if copy.download is not download:
+            return
+        download.requested_at = now
+        download.deadline = now + copy.page_timeout_s
+        buckets = copy.shard.hashes.buckets()
+        download.total = total_of(buckets)
+
+        # If the other node keeps only a part of the shard, it needs only that part of the context.
+        context = copy.shard.committed_context
+        peer = copy.peers.get(download.node)
+        if peer is not None and peer.scope is not None:
+            context = context.of_writers(peer.scope.replica_ids)
+
+        scope = download.scope
+        if scope is not None:
+            # The page must cover each writer that has an item here, or that an earlier page has covered.
+            earlier_context = download.context or context
+            writers = (*scope.replica_ids, *context.replica_ids, *earlier_context.replica_ids)
+            scope = replace(scope, replica_ids=tuple(dict.fromkeys(writers)))
+
+        request = PageRequest(copy.number, context.shortened(MAX_SPANS), buckets, download.after, scope)
+        self._effects.send(download.node, request)
 
     def receive_page_request(self, _now: float, sender: str, request: PageRequest) -> None:
         copy = self._copies.get(request.shard)
@@ -125,24 +135,30 @@ class ShardDownloads:
             return
         if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
             return
+
         copy.page_timeout_s = PAGE_TIMEOUT_S
         if download.context is not None and not page.context.includes(download.context):
             # The other copy has lost data that it had listed, so the download restarts.
             copy.download = None
             copy.download_at = now
             return
-        self._effects.report_joined(copy, sender, read_page(copy.shard, page))
+
+        changes = read_page(copy.shard, page)
+        self._effects.report_joined(copy, sender, changes)
         # The sender may still list items that have been removed here. Send it those removals.
         missed_removals = removed_since(copy.shard, page)
         if missed_removals:
             self._effects.send_delta(copy, missed_removals, [sender])
             download.is_exact = False
+
         download.context = download.context or page.context
         download.after = page.until
         download.deadline = None
         if page.until is None:
             self._finish_download(now, copy, download)
-        elif copy.shard.after_commit(NextPage(download)):
+            return
+        is_committed = copy.shard.after_commit(NextPage(download))
+        if is_committed:
             self.request_page(now, copy, download)
 
     def _finish_download(self, now: float, copy: ShardCopy, download: Download) -> None:

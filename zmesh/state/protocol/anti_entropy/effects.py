@@ -156,6 +156,8 @@ class EffectQueue:
         could overtake the others. Several pieces with tickets also have no patches, which the receiver might reject.
         """
         nodes = list(nodes)
+
+        # If the shard remembers replaced values, send patches of those to the nodes that understand them.
         if may_patch and copy.shard.replaced:
             patch_nodes = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
             pieces = []
@@ -166,6 +168,8 @@ class EffectQueue:
             if len(pieces) == 1 or (pieces and not tickets):
                 self._send_pieces(PatchedPush, copy, pieces, patch_nodes, tickets)
                 nodes = [node for node in nodes if node not in patch_nodes]
+
+        # All other nodes get the changes in full.
         if nodes:
             # An empty delta still needs one message, to carry the tickets.
             pieces = list(cut(delta, self._settings.piece_bytes)) or [()]

@@ -175,24 +175,29 @@ class AntiEntropy:
 
         ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts.
         """
-        is_new = epoch > self._placement.epoch
+        is_new_epoch = epoch > self._placement.epoch
         self._placement.epoch = epoch
         self._placement.replicas = replicas
         self._placement.previous_replicas = before
         self._placement.fallback_replicas = fallback_replicas
+
+        # Adapt the existing copies. An empty copy whose shard has moved away is dropped without any message.
         for copy in list(self.copies.values()):
             has_moved_away = epoch and self.node not in self._placement.replicas_of(copy.number)
             if has_moved_away and self._is_dormant(copy) and self._is_disposable(now, copy):
                 self._drop(copy)
             else:
                 self._place(copy)
+
+        # Open a copy of each shard that is new here, and ask its other replicas for the data.
         for number in range(SHARDS):
             if number not in self.copies and self.node in self._placement.replicas_of(number):
                 copy = self._open(number)
                 for node in copy.replicas:
                     self._force_compare(node, [copy])
         self._drop_unneeded(now)
-        if is_new:
+
+        if is_new_epoch:
             self.report_again()
             # A move ends only after digests of the new epoch.
             if before:
@@ -345,6 +350,9 @@ class AntiEntropy:
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S
             self._round += 1
+            includes_equal_replicas = self._round % QUIET_ROUNDS == 0
+
+            # Collect the copies by peer, so that each peer gets their digests together.
             due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
                 if self._is_dormant(copy) and not self._placement.previous_replicas:
@@ -360,15 +368,14 @@ class AntiEntropy:
                 if self._is_pinned(now, copy) and copy.skips_comparison(self._round):
                     continue
                 for node in copy.next_peers(now, self._effects.connected):
-                    if (
-                        self._round % QUIET_ROUNDS == 0
-                        or not copy.is_replica
-                        or not copy.was_equal(node, self._placement.epoch)
-                    ):
+                    may_skip = copy.is_replica and not includes_equal_replicas
+                    if not (may_skip and copy.was_equal(node, self._placement.epoch)):
                         due.setdefault(node, []).append(copy)
+
             for node, copies in due.items():
                 self._compare(node, copies)
             self._drop_unneeded(now)
+
         self._downloads.advance(now)
         for copy in self.copies.values():
             if copy.observers.unsent:
@@ -405,17 +412,22 @@ class AntiEntropy:
         copy = self.copies[number]
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
-        # These tickets are sent together with the delta.
+
+        # First serve the quorum requests. The ``carried`` tickets are sent together with the delta.
         carried = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
                 self.quorums.acknowledge(number, follow_up)
             elif isinstance(follow_up, AckRequest):
                 carried += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
+
+        # Then send this node's own writes, for which "" stands as the source.
         if delta and copy.announced is not None and copy.home:
             # The interests depend on the replica id, which may have changed.
             self._send_observe(copy)
         self._push(copy, "", delta, carried)
+
+        # Finally, forward the writes of other nodes, and continue a download.
         for follow_up in follow_ups:
             if isinstance(follow_up, Forward):
                 self._push(copy, follow_up.source, follow_up.delta)
@@ -450,7 +462,8 @@ class AntiEntropy:
             self._flush_observer(copy, node)
 
     def _flush_observer(self, copy: ShardCopy, node: str) -> None:
-        if changes := copy.observers.unsent.pop(node, None):
+        changes = copy.observers.unsent.pop(node, None)
+        if changes:
             self._effects.send_delta(copy, tuple(changes), (node,))
 
     def _receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
@@ -462,12 +475,14 @@ class AntiEntropy:
                 break
             whole = without_patches(copy.shard, change)
             if whole is None:
-                rejected.append((change.key, (*change.removed, *(item.dot for item in change.added))))
+                dots = (*change.removed, *(item.dot for item in change.added))
+                rejected.append((change.key, dots))
             else:
                 self._effects.report_joined(copy, sender, copy.shard.join((whole,)))
         if rejected:
             self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
         else:
+            # All changes are joined, so only the tickets are left to answer.
             self._receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
 
     def _receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
@@ -533,11 +548,15 @@ class AntiEntropy:
             is_projected = reported.projected_for is not None
             if is_projected and not self._accept_projection(copy, sender, reported):
                 continue
+
+            # Describe this copy. If it has many writers, describe and push only the part that the sender needs.
             scope = reported.scope if self._has_many_writers(copy) else None
             own = copy.digest(scope)
             own_digests.append(own)
             if scope is not None and copy.observers.gets_everything(sender):
                 copy.observers.add(sender, scope.interests)
+
+            # Remember the sender's copy. Having merged its projection says nothing about its whole copy.
             previous = copy.peers.get(sender)
             if previous is not None and previous.is_projected and not is_projected:
                 copy.synchronised.pop(sender, None)
@@ -547,10 +566,12 @@ class AntiEntropy:
             self._effects.report_synchronised(copy)
             # Queued changes go first, or the answer would make the sender download them.
             self._flush_observer(copy, sender)
+
             # An unused partial copy can be dropped once the replicas' digests cover all its data. Each download would
             # add newer data and postpone that, so such a copy downloads only if a removal may have been missed.
             is_wanted = copy.announced is None or self._is_pinned(now, copy) or copy.peers[sender].may_differ
-            if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
+            has_download = copy.download is not None or copy.download_at is not None
+            if is_wanted and copy.lacks(sender) and not has_download:
                 copy.download_at = now + LAG_S if copy.synchronised else now
         if not digest.is_answer:
             self._effects.send_digests(sender, own_digests, is_answer=True)
@@ -671,7 +692,8 @@ class AntiEntropy:
 
     def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
         """Record the announced interests. If they have grown, the copy must download what was left out before."""
-        if copy.announced is not None and (interests is None or not interests <= copy.announced):
+        have_grown = copy.announced is not None and (interests is None or not interests <= copy.announced)
+        if have_grown:
             copy.is_behind = True
             copy.download_at = 0.0
             for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:

@@ -34,11 +34,13 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     after = request.after
     scope = request.scope
     writers = None if scope is None else scope.writers_in(shard)
+    first_bucket = 0 if after is None else after.bucket
+    hash_pairs = zip(shard.hashes.buckets(writers), request.buckets, strict=True)
     buckets = tuple(
-        bucket
-        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(writers), request.buckets, strict=True))
-        if ours != theirs and (after is None or bucket >= after.bucket)
+        bucket for bucket, (ours, theirs) in enumerate(hash_pairs) if ours != theirs and bucket >= first_bucket
     )
+
+    # Fill the page. Each key maps to its items in full, and to the dots of those that the requester has seen.
     found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
     size = 0
     until = None
@@ -58,6 +60,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     else:
         # Everything has fitted, so this page is the last.
         until = None
+
     keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
     context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
     tag = None if scope is None else scope.tag
@@ -86,7 +89,10 @@ def read_page(shard: Shard, page: ShardPage) -> Delta:
 
     If the sender has seen a local item in the page's range but does not list it, the item was removed there.
     """
-    changes = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
+    changes: list[KeyDelta] = []
+    for listed in page.keys:
+        changes += shard.join((KeyDelta(listed.key, listed.items, removed=()),))
+
     listed_dots_by_key = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
     for bucket in page.buckets:
         for key in shard.hashes.keys(bucket):

@@ -96,7 +96,8 @@ class QuorumExchange:
         request = AckRequest(ticket, number, key, removed)
         self.ack_requests[ticket] = request
         copy = self.copies[number]
-        if copy.shard.after_commit(request):
+        is_committed = copy.shard.after_commit(request)
+        if is_committed:
             self._send_request(copy, request, copy.replicas)
         return self._effects.take()
 
@@ -172,7 +173,9 @@ class QuorumExchange:
             return
         due = AckDue(sender, push.tickets, push.epoch)
         copy = self.quorum_copy(push.shard, push.epoch)
-        if copy is None or copy.shard.after_commit(due):
+        # A refusal need not wait. An ack is deferred until the commit, unless everything is on the disk already.
+        may_answer_now = copy is None or copy.shard.after_commit(due)
+        if may_answer_now:
             self.acknowledge(push.shard, due)
 
     def acknowledge(self, number: int, due: AckDue) -> None:
@@ -194,7 +197,12 @@ class QuorumExchange:
         shared = None
         # A long context is reduced to the writers that the reader knows, and items that it has are only named.
         if read.known is not None and len(context.vector) > self._settings.many_writers:
-            shared = tuple([dot for dot in read.known if items.pop(dot, None)])
+            shared_dots = []
+            for dot in read.known:
+                if dot in items:
+                    del items[dot]
+                    shared_dots.append(dot)
+            shared = tuple(shared_dots)
             context = context.of_writers([dot.replica_id for dot in read.known]).without(shared)
         context = context.shortened(MAX_SPANS)
         answer = ReadAnswer(

@@ -82,6 +82,7 @@ class Leader:
         # At this time, the voters that ``_ask_majority`` has left out are asked too.
         self._ask_all_at = inf
         self._update_peers(now)
+
         # The first entry of this term has this index.
         self.first_index = state.log.last_index + 1
         # At this time, all peers get the entries and the commit index that they lack. Further writes postpone it, but
@@ -90,9 +91,12 @@ class Leader:
         self._catch_up_by = 0.0
         # Spare peers get the log only up to this index.
         self._spare_index = 0
+
         # This voter takes over the leadership if it has the whole log by ``_successor_until``.
         self._successor = ""
         self._successor_until = 0.0
+
+        # An entry of the new term is needed to commit those of earlier terms (see ``advance_commit``).
         state.append(state.term, EntryKind.NO_OP, [b""])
         self._replicate()
 
@@ -240,6 +244,7 @@ class Leader:
     def send_heartbeats(self, now: float) -> None:
         last_change = self.state.configurations[-1].log_index
         for peer in list(self.peers.values()):
+            # A removed member is forgotten once it has been sent the commit of its removal, or its time is up.
             if peer.leaves_at is not None and (now >= peer.leaves_at or peer.commit >= last_change):
                 del self.peers[peer.name]
                 continue
@@ -318,7 +323,8 @@ class Leader:
                 f"the Raft follower {peer.name} claims to have {match} log entries, but the leader has only "
                 f"{self.state.log.last_index}",
             )
-        if peer.matched(match):
+        has_advanced = peer.matched(match)
+        if has_advanced:
             self.advance_commit(now)
         self._replicate_to(peer)
         if peer.name == self._successor:
@@ -329,11 +335,13 @@ class Leader:
 
         Late answers to earlier messages are ignored.
         """
-        is_late = message.previous_index <= peer.match or (
-            peer.state is PeerState.PROBE and message.previous_index != peer.next - 1
-        )
-        if is_late or message.round < peer.resend_round or peer.state is PeerState.SNAPSHOT:
+        is_matched_since = message.previous_index <= peer.match
+        answers_earlier_probe = peer.state is PeerState.PROBE and message.previous_index != peer.next - 1
+        is_resent_since = message.round < peer.resend_round
+        is_late = is_matched_since or answers_earlier_probe or is_resent_since
+        if is_late or peer.state is PeerState.SNAPSHOT:
             return
+
         shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
         # If the logs differ before this log begins, only the snapshot helps.
         if term > message.hint_term:
@@ -400,7 +408,9 @@ class Leader:
         """Begin a change of the members if that is possible now. Raises ``UsageError`` for impossible members."""
         present = self.state.configuration
         names = voters + learners
-        if not voters or len(dict.fromkeys(names)) != len(names) or any(name.split() != [name] for name in names):
+        has_duplicates = len(dict.fromkeys(names)) != len(names)
+        # A configuration is stored as names separated by spaces, so each name must be exactly one word.
+        if not voters or has_duplicates or any(name.split() != [name] for name in names):
             raise UsageError(
                 f"invalid Raft membership: voters {voters}, learners {learners}; names must be unique, with at least "
                 "one voter"
@@ -473,6 +483,7 @@ class Leader:
     def read(self, now: float, *, is_urgent: bool) -> int:
         """Begin a read. Returns its ticket."""
         self.reads.ticket += 1
+        # An urgent read must not wait behind a question that only some voters were asked.
         if is_urgent and self._ask_all_at < inf:
             self._ask_all(now)
         self._confirm_leadership(now, is_urgent=is_urgent)
@@ -483,7 +494,8 @@ class Leader:
         if self.reads.are_waiting and self.has_committed:
             self.round += 1
             self.reads.asked(self.round)
-            if is_urgent or not self._ask_majority(now):
+            has_asked_majority = not is_urgent and self._ask_majority(now)
+            if not has_asked_majority:
                 self._ask_all(now)
             self._answer_reads(now)
 
@@ -500,8 +512,10 @@ class Leader:
         idle = [peer for peer in peers if peer.match == last_index and peer.round >= peer.asked_round]
         voters = [peer for peer in idle if configuration.is_voter(peer.name)]
         needed = len(configuration.voters) // 2
-        if not 0 < needed <= len(voters) or self.is_changing_members or self._successor:
+        are_enough_idle = 0 < needed <= len(voters)
+        if not are_enough_idle or self.is_changing_members or self._successor:
             return False
+
         for peer in voters[:needed]:
             self._ask(now, peer)
         heartbeat_s = self.state.settings.heartbeat_s

@@ -179,6 +179,7 @@ class RaftState:
 
     def dropped_by(self, index: int) -> int:
         """The last entry that a snapshot at ``index`` drops. Later ones stay for followers that lag slightly."""
+        # Going backwards from ``index``, keep entries until either ``kept_entries`` or ``kept_bytes`` is reached.
         kept = range(index, max(index - self.settings.kept_entries, self.log.base_index), -1)
         sizes = list(accumulate(len(self.log.payload(kept_index)) for kept_index in kept))
         return index - bisect_right(sizes, self.settings.kept_bytes)
@@ -221,7 +222,9 @@ class RaftState:
         """How long to wait for a leader or for votes."""
         timeout_s = self._rng.uniform(*self.settings.election_timeout_s)
         if self.urgent_attempts:
-            return Backoff(self._rng.uniform(*self.settings.urgent_timeout_s), timeout_s).pause_s(self.urgent_attempts)
+            # The leader's process has ended, so begin with a short timeout, and back off to the normal one.
+            urgent_timeout_s = self._rng.uniform(*self.settings.urgent_timeout_s)
+            return Backoff(urgent_timeout_s, timeout_s).pause_s(self.urgent_attempts)
         return timeout_s
 
     def election_factor(self, now: float) -> float:
@@ -229,7 +232,8 @@ class RaftState:
 
         It grows with observed delays, and with failed elections: those are the terms after the log's last entry.
         """
-        return max(self.slowdown.factor(now), min(self.term - self.log.last_term, Slowdown.MAX_FACTOR))
+        failed_elections = self.term - self.log.last_term
+        return max(self.slowdown.factor(now), min(failed_elections, Slowdown.MAX_FACTOR))
 
 
 class Slowdown:
@@ -480,7 +484,7 @@ class DiskState:
     def write(self, term: int, vote: str, log: Log) -> Persist | None:
         """Write all changes since the last write; None if there are none."""
         has_same_hard_state = self._submitted_hard_state == (term, vote)
-        has_same_log = self.written == log.last_index >= self._end
+        has_same_log = self.written == log.last_index and self._end <= log.last_index
         if (has_same_hard_state and has_same_log) or self.retry_at is not None:
             return None
         hard_state = None

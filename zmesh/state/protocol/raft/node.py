@@ -76,6 +76,7 @@ class Raft:
         if self.state.configuration.electorate == (name,):
             # A sole voter has no other leader to wait for.
             self._role.deadline = now
+        # ``_finish`` compares the present role with these, to decide whether to emit ``RoleChanged``.
         self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
         self._reported_role: Follower | Candidate | Leader = self._role
 
@@ -179,7 +180,8 @@ class Raft:
         """
         state = self.state
         role = self._role
-        if state.disk.failed(token, now + state.settings.disk_retry_s):
+        is_new_failure = state.disk.failed(token, now + state.settings.disk_retry_s)
+        if is_new_failure:
             self._snapshot_receiver.forget()
             follower = role if isinstance(role, Follower) else self.become_follower(now, state.term)
             follower.drop_after(max(state.disk.stable, state.commit))
@@ -318,6 +320,7 @@ class Raft:
     def _finish(self, now: float) -> list[RaftEffect]:
         """Finish an input: check whether an election or a leadership has ended, and return the effects."""
         state = self.state
+        # A won pre-vote starts the election, and a won election makes this node the leader.
         while isinstance(self._role, Candidate) and self._role.is_won:
             if self._role.is_pre_vote:
                 self._become_candidate(now, is_transfer=False)
@@ -327,6 +330,7 @@ class Raft:
         role = self._role
         if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
             role = self.become_follower(now, state.term)
+
         reported = self._reported
         if role is not self._reported_role or state.term != reported.term or role.leader != reported.leader:
             self._reported_role = role
@@ -372,12 +376,8 @@ class Raft:
         """
         state = self.state
         has_term_failed = state.term > state.log.last_term
-        if (
-            self.role is Role.PRE_CANDIDATE
-            and has_term_failed
-            and rival < state.name
-            and self._yielded_term < state.term
-        ):
+        may_yield = self.role is Role.PRE_CANDIDATE and self._yielded_term < state.term
+        if may_yield and has_term_failed and rival < state.name:
             self._yielded_term = state.term
             self.become_follower(now, state.term)
 
@@ -448,7 +448,9 @@ class Raft:
         state = self.state
         role = self._role
         if term < state.term:
-            state.send(sender, Rejected(state.group_id, state.term, 0, 0, 0, 0))
+            state.send(
+                sender, Rejected(state.group_id, state.term, round=0, previous_index=0, hint_index=0, hint_term=0)
+            )
             return None
         if term > state.term or not isinstance(role, Follower):
             check(term > state.term or not isinstance(role, Leader), f"{sender} is a second Raft leader in term {term}")
@@ -504,7 +506,9 @@ class Follower:
         self._agreed = 0
         # The leader was told that the disk has the log up to this index.
         self._reported = 0
+        # The leader awaits an answer, even if that has nothing new.
         self._must_answer = False
+        # This is true after each answer, until ``append`` has skipped one.
         self._may_skip_answer = False
         self._restart_timeout(now)
 
@@ -544,11 +548,13 @@ class Follower:
             hint = log.find_conflict_by_term(previous, message.previous_term)
             state.send(self.leader, Rejected(state.group_id, state.term, message.round, previous, *hint))
             return
+
         first = previous + 1
         for batch in message.batches:
             state.merge(first, batch)
             first += len(batch.payloads)
         self._agreed = max(self._agreed, previous + count_entries(message.batches))
+
         if min(message.commit, self._agreed) > state.commit:
             state.commit_to(min(message.commit, self._agreed))
             # After a single write, the leader sends the new commit index in an empty message. An answer would only
@@ -558,6 +564,8 @@ class Follower:
             if self._may_skip_answer and not message.batches and not has_news:
                 self._may_skip_answer = False
                 return
+
+        # New entries are answered only when they are on the disk, by ``Raft.persisted``.
         self._must_answer = True
         if not message.batches or self._agreed <= state.disk.stable:
             self.answer()

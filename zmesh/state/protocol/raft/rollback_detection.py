@@ -109,16 +109,22 @@ class RollbackDetector:
         taken only if it comes from a third member, and ends with an earlier start.
         """
         for name, reported in table.items():
-            known = self._others.get(name)
-            if name == self._name or (known is not None and covers(known, reported[-1])):
+            if name == self._name:
                 continue
-            if (
-                known is None
-                or covers(reported, known[-1])
-                or (name != sender and reported[-1].start < known[-1].start)
-            ):
-                self._others[name] = reported
-                self.has_new_start |= known is None or known[-1].start != reported[-1].start
-                self.version += 1
+            known = self._others.get(name)
+            if known is not None:
+                if covers(known, reported[-1]):
+                    continue
+                extends_known = covers(reported, known[-1])
+                is_from_before_rollback = name != sender and reported[-1].start < known[-1].start
+                if not (extends_known or is_from_before_rollback):
+                    continue
+            self._others[name] = reported
+            if known is None or known[-1].start != reported[-1].start:
+                self.has_new_start = True
+            self.version += 1
+
+        # Keep room for this member's own history, by forgetting the members that started longest ago.
         while len(self._others) >= MAX_MEMBERS:
-            del self._others[min(self._others, key=lambda name: self._others[name][-1].start)]
+            oldest = min(self._others, key=lambda name: self._others[name][-1].start)
+            del self._others[oldest]

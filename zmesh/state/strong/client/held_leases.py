@@ -33,16 +33,16 @@ logger = logging.getLogger("zmesh.strong")
 # sleeps.
 TICK_S: Final = 0.05
 # A renewal has at least this timeout.
-ASK_S: Final = 1.0
+MIN_RENEWAL_TIMEOUT_S: Final = 1.0
 # While no renewal is answered, this many are sent within a lease's ttl.
 OVERLAPPING_RENEWALS: Final = 4
 RENEWED_TOGETHER: Final = 100  # A request for so many leases is still small enough to bypass congestion.
 NO_RENEWAL: Final = "the Raft store did not respond in time"
 # The store's latency is estimated from this many recent renewals.
-MEASURED: Final = 5
+LATENCY_SAMPLES: Final = 5
 
 # A failed revocation is retried after this delay.
-END_AGAIN_S: Final = 0.5
+REVOKE_RETRY_S: Final = 0.5
 
 Renew = Callable[[list[int], float], Awaitable[Sequence[int]]]
 Revoke = Callable[[int, float], Awaitable[None]]
@@ -56,32 +56,44 @@ class _Holding(msgspec.Struct):
 class HeldLeases:
     """Renews the leases of a node in the background, all with one request.
 
-    The ``lost`` function of a lease is called once, when its holder can no longer rely on it.
+    ``hold`` adds a lease. It stays until ``stop_renewing`` lets it expire, ``end_soon`` revokes it, or it is lost. A
+    lease is lost if no renewal succeeds in time, or if the store refuses to renew it. Its ``lost`` callback is then
+    called once.
+
+    One task, ``_renewal_loop``, checks the leases at each tick. A node may have thousands of queued leases, so those
+    can be *deferred*: they are not checked until their renewal is due. All other leases are *polled*.
     """
 
     def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke, incidents: IncidentLog) -> None:
-        """``renew`` and ``revoke`` are the methods of ``StrongStore``."""
+        """Start without leases. ``renew`` and ``revoke`` are the methods of ``StrongStore``."""
         self._clock = clock
         self.renew_all = renew
         self._revoke = revoke
-        self._held: dict[int, _Holding] = {}
-        # Each tick checks the polled leases. The others wait for locks, in a heap of (renewal time, lease id).
-        self._polled: dict[int, HeldLease] = {}
-        self._deferred: list[tuple[float, int]] = []
         self._incidents = incidents
         self._tasks = Tasks(incidents)
-        # The user must hear of the loss of these leases. Each maps to the arguments of ``name``.
-        self._names: dict[int, tuple[str, Callable[[], str]]] = {}
-        self._renewing: asyncio.Task[None] | None = None
-        self._to_revoke: dict[int, None] = {}
-        self._ending: asyncio.Task[None] | None = None
         self._is_closed = False
+
+        # Every lease is in ``_held``, by its id. It is also polled, or deferred in a heap of (renewal time, lease id).
+        self._held: dict[int, _Holding] = {}
+        self._polled: dict[int, HeldLease] = {}
+        self._deferred: list[tuple[float, int]] = []
+        # Each named lease maps to its ``name`` and its ``why_denied`` callback.
+        self._names: dict[int, tuple[str, Callable[[], str]]] = {}
+
+        # This ordered set has the leases that the task ``_revoking`` has yet to revoke.
+        self._to_revoke: dict[int, None] = {}
+        self._revoking: asyncio.Task[None] | None = None
+
+        self._renewing: asyncio.Task[None] | None = None
+        # This event wakes the task above when a lease is added or relied on, or a renewal has finished.
         self._has_changed = asyncio.Event()
         # This is the error of the last renewal, or None if that has succeeded.
         self._failure: NetworkError | None = None
-        # The last measured renewal was answered at this time. The durations of the recent ones follow, oldest first.
+
+        # The last measured renewal was answered at this time.
         self._measured_at = -inf
-        self._durations_s = deque([0.0] * MEASURED, MEASURED)
+        # The recent renewals took this long, oldest first.
+        self._durations_s = deque([0.0] * LATENCY_SAMPLES, LATENCY_SAMPLES)
         # This estimates how long renewals take now. It ignores the slowest, because one election does not make the
         # store slow. Two quick renewals in a row lower it at once, because long leases are seldom renewed.
         self.renewal_s = 0.0
@@ -95,16 +107,19 @@ class HeldLeases:
         self._polled[lease.lease_id] = lease
         self._has_changed.set()
         if self._renewing is None or self._renewing.done():
-            self._renewing = self._tasks.supervise("leases", self._renew)
+            self._renewing = self._tasks.supervise("leases", self._renewal_loop)
 
     def rely_on(self, lease: HeldLease, trust_s: float) -> None:
-        """Record that a lease holds a lock now. See ``HeldLease.set_validity``."""
+        """Record that a lease now holds a lock, which its holder trusts for ``trust_s`` after each renewal."""
         lease.set_validity(trust_s)
-        self._poll(lease.lease_id)
+        self._start_polling(lease.lease_id)
         self._has_changed.set()
 
     def name(self, lease: int, name: str, why_denied: Callable[[], str] = lambda: "") -> None:
-        """Say what a lease holds, so that its loss is an incident. ``why_denied`` says if the policy is the cause."""
+        """Record what a lease holds, such as a lock, so that its loss is reported as an incident.
+
+        ``why_denied`` is called after a loss. It returns an explanation if the policy was the cause, and otherwise "".
+        """
         if lease in self._held:
             self._names[lease] = name, why_denied
 
@@ -122,8 +137,8 @@ class HeldLeases:
         """
         self.stop_renewing(lease)
         self._to_revoke[lease] = None
-        if not self._is_closed and (self._ending is None or self._ending.done()):
-            self._ending = self._tasks.supervise("lease revocation", self._revoke_pending)
+        if not self._is_closed and (self._revoking is None or self._revoking.done()):
+            self._revoking = self._tasks.supervise("lease revocation", self._revoke_pending)
 
     def is_ending(self, lease: int) -> bool:
         """Whether this node is still trying to revoke a lease."""
@@ -135,49 +150,66 @@ class HeldLeases:
             try:
                 await self._revoke(lease, TIMEOUT_S)
             except MinorityPartition:
-                await asyncio.sleep(END_AGAIN_S)
+                await asyncio.sleep(REVOKE_RETRY_S)
                 continue
             except NetworkError as error:
                 logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
             del self._to_revoke[lease]
 
-    async def _renew(self) -> None:
+    async def _renewal_loop(self) -> None:
         """Renew the leases that are due, and drop those that have expired, for as long as any is held."""
         renewal: asyncio.Task[None] | None = None
         sent_at = 0.0
         while self._held:
             now = self._clock()
-            is_waiting = renewal is not None and not renewal.done()
-            self._update_polled(now + self._durations_s[-1])
-            if over := [number for number in self._polled if self._is_over(number, now, is_waiting)]:
-                why = self._failure or (NO_RENEWAL if is_waiting else "this process was stalled")
+            is_unanswered = renewal is not None and not renewal.done()
+            # A renewal that is sent now should be answered at this time. The slower the store, the earlier one is due.
+            answered_at = now + self._durations_s[-1]
+            self._update_polled(answered_at)
+
+            # Give up the leases that were not renewed in time.
+            expired = [lease_id for lease_id in self._polled if self._has_expired(lease_id, now, is_unanswered)]
+            if expired:
+                likely_cause = NO_RENEWAL if is_unanswered else "this process was stalled"
+                why = self._failure or likely_cause
                 logger.warning(
                     "this node's locks, elections or session could not be renewed, and have expired: %s", why
                 )
-                self._drop(over, f"its lease could not be renewed in time: {why}")
-            # The slower the store, the earlier a renewal must be sent.
-            due = self._due(now + self._durations_s[-1])
-            ttl_s = min((self._held[number].lease.ttl_s for number in due), default=inf)
-            # An overdue renewal is not abandoned for the next one: its answer still extends the leases.
-            if due and (not is_waiting or now >= sent_at + ttl_s / OVERLAPPING_RENEWALS):
+                self._drop(expired, f"its lease could not be renewed in time: {why}")
+
+            # Send a renewal. If the previous one is overdue, both stay open, because either answer extends the leases.
+            due = self._due_leases(answered_at)
+            ttl_s = min((self._held[lease_id].lease.ttl_s for lease_id in due), default=inf)
+            is_overdue = now >= sent_at + ttl_s / OVERLAPPING_RENEWALS
+            if due and (not is_unanswered or is_overdue):
                 sent_at = now
-                renewal = self._tasks.spawn(self._send_renewal(due, max(ASK_S, ttl_s)), "lease renewal")
+                renewal = self._tasks.spawn(self._send_renewal(due, max(MIN_RENEWAL_TIMEOUT_S, ttl_s)), "lease renewal")
                 renewal.add_done_callback(lambda _task: self._has_changed.set())
+
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
+            if len(self._held) == 0:
+                return
+
+            # Keep polling if a loss must be noticed promptly: a lease is named, or is trusted for less than its ttl.
             leases = self._polled.values()
-            # If nobody needs prompt notice of a loss, sleep until the next event instead of polling.
-            if self._held and not self._names and all(lease.validity_s == lease.ttl_s for lease in leases):
-                times = [lease.renew_at for lease in leases]
-                if due and renewal is not None and not renewal.done():
-                    # The answer ends this wait. Until then, only an overlapping renewal or an expiry can become due.
-                    ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
-                    times = [lease.valid_until for lease in leases if not lease.is_queued]
-                    times.append(sent_at + ttl_s / OVERLAPPING_RENEWALS)
-                times += [renew_at for renew_at, _ in self._deferred[:1]]
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(min(times) - self._clock()):
-                        await self._has_changed.wait()
+            if self._names or any(lease.validity_s != lease.ttl_s for lease in leases):
+                continue
+
+            # Otherwise, sleep until there is something to do.
+            if due and renewal is not None and not renewal.done():
+                # The answer ends this wait. Until then, only an overlapping renewal or an expiry can become due.
+                ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
+                wake_times = [lease.valid_until for lease in leases if not lease.is_queued]
+                wake_times.append(sent_at + ttl_s / OVERLAPPING_RENEWALS)
+            else:
+                wake_times = [lease.renew_at for lease in leases]
+            if self._deferred:
+                first_deferred_at, _ = self._deferred[0]
+                wake_times.append(first_deferred_at)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(wake_times) - self._clock()):
+                    await self._has_changed.wait()
 
     def _update_polled(self, answered_at: float) -> None:
         """Move leases between ``_polled`` and ``_deferred``. ``answered_at`` is when a renewal sent now would return.
@@ -186,11 +218,11 @@ class HeldLeases:
         """
         are_few = len(self._held) <= RENEWED_TOGETHER
         while self._deferred:
-            renew_at, number = self._deferred[0]
+            renew_at, lease_id = self._deferred[0]
             if renew_at > answered_at and not are_few:
                 break
             heappop(self._deferred)
-            self._poll(number)
+            self._start_polling(lease_id)
         if are_few:
             return
         for lease in list(self._polled.values()):
@@ -198,28 +230,31 @@ class HeldLeases:
                 del self._polled[lease.lease_id]
                 heappush(self._deferred, (lease.renew_at, lease.lease_id))
 
-    def _poll(self, number: int) -> None:
-        if number in self._held:
-            self._polled[number] = self._held[number].lease
+    def _start_polling(self, lease_id: int) -> None:
+        if lease_id in self._held:
+            self._polled[lease_id] = self._held[lease_id].lease
 
-    def _due(self, answered_at: float) -> list[int]:
-        """The leases to renew now. If there are any, those that would be due before the next request join them."""
+    def _due_leases(self, answered_at: float) -> list[int]:
+        """Return the leases to renew now, given that the renewal would be answered at ``answered_at``."""
         leases = self._polled.values()
-        if len(self._held) <= RENEWED_TOGETHER and any(answered_at >= lease.renew_at for lease in leases):
-            answered_at += min(lease.validity_s for lease in leases) / RENEWALS
-        return [lease.lease_id for lease in leases if answered_at >= lease.renew_at]
+        horizon = answered_at
+        are_few = len(self._held) <= RENEWED_TOGETHER
+        if are_few and any(answered_at >= lease.renew_at for lease in leases):
+            # A request is needed anyway, so it also takes the leases that would become due before the next one.
+            horizon += min(lease.validity_s for lease in leases) / RENEWALS
+        return [lease.lease_id for lease in leases if horizon >= lease.renew_at]
 
-    def _is_over(self, number: int, now: float, is_waiting: bool) -> bool:
+    def _has_expired(self, lease_id: int, now: float, is_unanswered: bool) -> bool:
         """Whether to give a lease up.
 
-        A named lease is given up as soon as it may have expired. Any other lease gets ``ASK_S`` longer while a renewal
-        is unanswered (``is_waiting``). A queued lease is kept until a renewal fails, because queueing again would slow
-        the store further.
+        - A queued lease is kept until a renewal fails, because queueing again would slow the store further.
+        - A named lease is given up as soon as it may have expired.
+        - Any other lease gets a short grace period while a renewal is unanswered.
         """
-        lease = self._held[number].lease
+        lease = self._held[lease_id].lease
         if lease.is_queued and self._failure is None:
             return False
-        grace_s = ASK_S if is_waiting and number not in self._names else 0.0
+        grace_s = MIN_RENEWAL_TIMEOUT_S if is_unanswered and lease_id not in self._names else 0.0
         return not lease.is_held(now - grace_s)
 
     async def _send_renewal(self, leases: list[int], timeout_s: float) -> None:
@@ -230,13 +265,15 @@ class HeldLeases:
             self._failure = error
             return  # The renewal is retried until the lease expires.
         self._failure = None
-        # Renewals that have waited for the same outage count only once.
+
+        # Update the estimate of the latency. Renewals that have waited for the same outage count only once.
         if asked_at >= self._measured_at:
             self._measured_at = self._clock()
             self._durations_s.append(self._measured_at - asked_at)
             *_, second_slowest_s, _ = sorted(self._durations_s)
             *_, previous_s, latest_s = self._durations_s
             self.renewal_s = min(second_slowest_s, max(previous_s, latest_s))
+
         for lease in renewed:
             if lease in self._held:
                 self._held[lease].lease.renewed(asked_at)
@@ -244,11 +281,13 @@ class HeldLeases:
         self._drop(sorted(set(leases).difference(renewed)), why)
 
     def _drop(self, leases: list[int], why: str) -> None:
+        """Forget lost leases, notify their holders, and report the named ones."""
         for lease in leases:
             if lease in self._names:
                 name, why_denied = self._names.pop(lease)
                 reason = f"this node has lost {name}, because {why_denied() or why}"
-                if not self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason):
+                is_reported = self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason)
+                if not is_reported:
                     logger.warning("%s", reason)
             self._polled.pop(lease, None)
             found = self._held.pop(lease, None)

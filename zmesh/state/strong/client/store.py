@@ -1,4 +1,9 @@
-"""``StrongClient``: transactions, sessions, leases and operators' commands."""
+"""``StrongClient``, through which a node uses the Raft store: transactions, reads, leases and operators' commands.
+
+A *member* is a replica of the store. The store is *absent* while it is known to be unavailable, and calls then fail at
+once. A busy leader may *defer* a large result: it answers only with the size, and the client asks again when it has
+room for that many bytes.
+"""
 
 from __future__ import annotations
 
@@ -103,9 +108,14 @@ class StrongClient(StrongStore):
         incidents: IncidentLog | None = None,
         host_of: Callable[[str], str] = lambda member: member,
     ) -> None:
-        """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction.
+        """Create a client without a session.
 
-        ``host_of`` returns the node that runs a member's replica.
+        Args:
+            exists: Returns whether any node runs a replica.
+            candidates: Returns the nodes to which an operator may give a vote.
+            check: Raises ``Refused`` if the mesh's policy does not allow this node a transaction.
+            least_wait_s: A lower bound for internal timeouts, for slow networks.
+            host_of: Returns the node that runs a member's replica.
         """
         super().__init__(clock, incidents)
         self._check = check
@@ -127,6 +137,7 @@ class StrongClient(StrongStore):
         # This counts the calls that wait for a slot, or have just got one. No later call may overtake them.
         self._queued_calls = 0
         self._entering = asyncio.Semaphore(MAX_ENTERING)
+        # These windows limit the bytes of large commands and of deferred results that are in flight.
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
 
@@ -186,7 +197,7 @@ class StrongClient(StrongStore):
         request = self._requests.submit(SubmitReads, encode_command(txn), deadline)
         data = await request.future
         if data.startswith(DEFERRED):
-            data = await self._fetch(SubmitReads, request, deadline)
+            data = await self._fetch_deferred(SubmitReads, request, deadline)
         result = decode_result(data)
         if isinstance(result, TxnDone):
             return result
@@ -223,17 +234,20 @@ class StrongClient(StrongStore):
                 if session.is_full and self._requests.remaining_s(deadline) > 0:
                     await asyncio.sleep(FULL_SESSION_S)
                     continue
+
                 numbered = session.begin(command)
                 try:
                     request = self._requests.submit(SubmitCommands, encode_command(numbered), deadline)
                     data = await request.future
                     if data.startswith(DEFERRED):
-                        data = await self._fetch(SubmitCommands, request, deadline)
+                        data = await self._fetch_deferred(SubmitCommands, request, deadline)
                 finally:
                     del session.open[numbered.sequence]
                 result = decode_result(data)
                 if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
+
+                # The store has refused the command because of its session.
                 if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and request.sent == 1:
                     # Wait until an earlier command is answered.
                     await asyncio.sleep(SESSION_RETRY_S)
@@ -254,13 +268,15 @@ class StrongClient(StrongStore):
         self._slot_waiters.append(granted)
         self._queued_calls += 1
         if self._free_slots:
+            # Earlier calls have yet to resume. Passing the free slot through the queue keeps this call behind them.
             self._free_slots -= 1
             loop.call_soon(self._release_slot)
         try:
-            await self._within(deadline, granted)
+            await self._wait_within(deadline, granted)
         except BaseException:
             # The call may have been cancelled just after it got a slot.
-            if not granted.cancel() and not granted.cancelled():
+            granted.cancel()
+            if not granted.cancelled():
                 self._release_slot()
             raise
         finally:
@@ -275,7 +291,7 @@ class StrongClient(StrongStore):
                 return
         self._free_slots += 1
 
-    async def _within(self, deadline: RequestDeadline, turn: Awaitable[object]) -> None:
+    async def _wait_within(self, deadline: RequestDeadline, turn: Awaitable[object]) -> None:
         """Wait no longer than this call may, since the calls ahead of it may have longer timeouts."""
         try:
             async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
@@ -283,7 +299,7 @@ class StrongClient(StrongStore):
         except TimeoutError:
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
-    async def _fetch(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
+    async def _fetch_deferred(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
         """Repeat a request whose result was deferred, as soon as there is room for the result."""
         deferred = request.future.result()
         size_digits = deferred.removeprefix(DEFERRED)
@@ -305,7 +321,7 @@ class StrongClient(StrongStore):
 
     async def _open_session(self, deadline: RequestDeadline) -> _Session:
         if self._opening.locked():
-            await self._within(deadline, self._opening.acquire())
+            await self._wait_within(deadline, self._opening.acquire())
         else:
             await self._opening.acquire()
         try:
@@ -335,7 +351,7 @@ class StrongClient(StrongStore):
     @asynccontextmanager
     async def turn_to_queue(self, timeout_s: float) -> AsyncIterator[None]:
         if self._entering.locked():
-            await self._within(self._deadline(timeout_s), self._entering.acquire())
+            await self._wait_within(self._deadline(timeout_s), self._entering.acquire())
         else:
             await self._entering.acquire()
         try:
@@ -347,7 +363,8 @@ class StrongClient(StrongStore):
         deadline = self._deadline(timeout_s)
         started_at = self._requests.store_started_at
         lease = await self._grant(ttl_s, deadline)
-        if self._requests.store_started_at != started_at and self.clock() >= lease.renew_at:
+        has_waited_for_startup = self._requests.store_started_at != started_at
+        if has_waited_for_startup and self.clock() >= lease.renew_at:
             # The wait for the store has used up much of the first lease.
             lease = await self._grant(ttl_s, deadline)
         self.held_leases.hold(lease, lost)
@@ -384,7 +401,7 @@ class StrongClient(StrongStore):
             found[:] = [answer for answer in answers if answer is not None]
             return any(status.role == "leader" for status in found)
 
-        await _until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
+        await _poll_until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
             silent = ", ".join(self._quorum_monitor.members_up())
             raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
@@ -400,9 +417,12 @@ class StrongClient(StrongStore):
             await asyncio.gather(*map(self._status_of, quorum_monitor.informants()))
 
         async def is_decided() -> bool:
-            return self._exists() or not quorum_monitor.known or bool(self.absence or quorum_monitor.missing(()))
+            """Whether the store is running, was never created, or is known to be down."""
+            if self._exists() or not quorum_monitor.known:
+                return True
+            return bool(self.absence or quorum_monitor.missing(voters=()))
 
-        await _until(is_decided, timeout_s)
+        await _poll_until(is_decided, timeout_s)
         if not self._exists() and quorum_monitor.known:
             raise MinorityPartition(self.absence or quorum_monitor.explain())
         return self._exists()
@@ -425,7 +445,8 @@ class StrongClient(StrongStore):
         return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
 
     async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
-        status = await self._existing(timeout_s)
+        """Store an operator's choice for a node, and wait until the leader has applied it. None deletes the choice."""
+        status = await self._status_of_existing_store(timeout_s)
         key = f"{CHOICE_PREFIX}{name}"
         choice: Delete | Put = Delete(key)
         if vote is not None:
@@ -433,17 +454,7 @@ class StrongClient(StrongStore):
         self._check(Txn((), (choice,)))
         items, _ = await self.items(VOTERS_PREFIX, timeout_s)
         voter_plan = VoterPlan.of(items)
-        nodes = self._candidates()
-        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
-        names += [*voter_plan.past_voters, *voter_plan.choices]
-        machines = [known.partition("/")[0] for known in names]
-        if not vote and name not in names and name not in machines:
-            raise UsageError(
-                f"there is no node {name!r} that can hold a replica of the Raft "
-                f"store{nearest(name, dict.fromkeys(names))}"
-            )
-        if refusal := refusal_of(name, vote, nodes, voter_plan):
-            raise UsageError(f"the voters were not changed: {refusal}")
+        self._validate_choice(name, vote, status, voter_plan)
         await self.transact(Txn((), (choice,)), timeout_s)
         after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
 
@@ -456,18 +467,33 @@ class StrongClient(StrongStore):
                 return name in voters
             return not any(map(after.is_removed, voters))
 
-        if vote is not None and not await _until(is_done, timeout_s):
+        if vote is not None and not await _poll_until(is_done, timeout_s):
             raise NetworkError(
                 f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
                 "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
             )
         return await self.report(timeout_s)
 
+    def _validate_choice(self, name: str, vote: bool | None, status: StrongStatus, voter_plan: VoterPlan) -> None:
+        """Raise ``UsageError`` if an operator's choice names an unknown node, or is not safe."""
+        nodes = self._candidates()
+        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
+        names += [*voter_plan.past_voters, *voter_plan.choices]
+        machines = [known.partition("/")[0] for known in names]
+        is_known = name in names or name in machines
+        if not vote and not is_known:
+            raise UsageError(
+                f"there is no node {name!r} that can hold a replica of the Raft "
+                f"store{nearest(name, dict.fromkeys(names))}"
+            )
+        if refusal := refusal_of(name, vote, nodes, voter_plan):
+            raise UsageError(f"the voters were not changed: {refusal}")
+
     async def snapshot(self, timeout_s: float) -> StrongStatus:
         """Make all members write a snapshot of everything committed until now, and truncate their logs."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
-        before = await self._existing(timeout_s)
+        before = await self._status_of_existing_store(timeout_s)
         names = [member.node_id for member in (*before.voters, *before.learners)]
         pending = dict.fromkeys(names)
 
@@ -482,7 +508,7 @@ class StrongClient(StrongStore):
             await asyncio.gather(*questions)
             return not pending
 
-        if not await _until(poll, deadline - clock()):
+        if not await _poll_until(poll, deadline - clock()):
             raise NetworkError(
                 f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
             )
@@ -490,7 +516,7 @@ class StrongClient(StrongStore):
 
     async def transfer(self, to: str, timeout_s: float) -> StrongStatus:
         """Make this voter the leader, or for "" the one that has most of the log."""
-        before = await self._existing(timeout_s)
+        before = await self._status_of_existing_store(timeout_s)
         successor = to or _best_successor(before)
         if successor not in [member.node_id for member in before.voters]:
             names = ", ".join(member.node_id for member in before.voters)
@@ -507,14 +533,14 @@ class StrongClient(StrongStore):
         if successor != before.leader:
             host = self._host_of(before.leader)
             await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
-        if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
+        if not await _poll_until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
                 f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and "
                 "try again"
             )
         return await self.report(timeout_s)
 
-    async def _existing(self, timeout_s: float) -> StrongStatus:
+    async def _status_of_existing_store(self, timeout_s: float) -> StrongStatus:
         status = await self.status(timeout_s)
         if not status.voters:
             raise UsageError(
@@ -587,14 +613,16 @@ class _Session:
     @property
     def is_full(self) -> bool:
         """Whether so many commands have overtaken a slow one that the store would refuse the next."""
-        return self.next - next(iter(self.open), self.next) >= WINDOW
+        oldest_unanswered = next(iter(self.open), self.next)
+        return self.next - oldest_unanswered >= WINDOW
 
     def begin(self, command: Txn | GrantLease | RevokeLease) -> SessionCommand:
         """Give a command the next number. The caller removes it from ``open`` once it no longer awaits the answer."""
         number = self.next
         self.next += 1
         self.open[number] = None
-        return SessionCommand(self.lease.lease_id, number, next(iter(self.open)), command)
+        oldest_unanswered = next(iter(self.open))
+        return SessionCommand(self.lease.lease_id, number, oldest_unanswered, command)
 
     def end(self) -> None:
         """Mark the session as over, because its lease ended. The next command begins another one."""
@@ -643,7 +671,7 @@ def _best_successor(status: StrongStatus) -> str:
     return max(others, key=lambda member: (member.match_index, -member.silent_s)).node_id
 
 
-async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
+async def _poll_until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
     """Wait for a condition. Returns whether it became true in time."""
     deadline = asyncio.get_running_loop().time() + timeout_s
     while not await condition():

@@ -52,9 +52,12 @@ class WatchClient:
         pauses: PausedWatches | None = None,
         own: str = "",
     ) -> None:
-        """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``.
+        """Create a client without watches.
 
-        A watch begins at this node, ``own``, if that is a member.
+        Args:
+            check: Raises ``Refused`` if the mesh's policy does not allow this node a read.
+            pauses: Is told of the watches that pause because the policy forbids them.
+            own: This node's name. If the node is a member, new watches begin there.
         """
         self._pauses = pauses
         self._own = own
@@ -63,7 +66,7 @@ class WatchClient:
         # Each watch without an answer maps to the time by which its member must answer.
         self._unconfirmed: dict[int, float] = {}
         # These members may be serving watches of this node.
-        self._asked: dict[str, None] = {}
+        self._used_members: dict[str, None] = {}
         self._loop = loop
         self._send = send
         self._members = members
@@ -131,6 +134,7 @@ class WatchClient:
                 self._pause(watch, error)
             return
         self._unpause(watch)
+
         members = [name for name in self._members() if name != lost]
         if not members:
             watch.node_id = ""
@@ -139,9 +143,11 @@ class WatchClient:
         untried = [name for name in members if name not in watch.searched]
         watch.node_id = self._choose_member(watch, untried or members)
         if watch.searched:
+            # The watch is searching for a member that still has its changes (see ``_handle_broken_watch``).
             watch.searched.add(watch.node_id)
         watch.is_new = False
-        self._asked[watch.node_id] = None
+        self._used_members[watch.node_id] = None
+
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
         if watch.node_id in watch.ignored:
@@ -171,11 +177,11 @@ class WatchClient:
         before = self._leader
         self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
         leader = self._leader
-        if leader in ("", before):
+        if not leader or leader == before:
             return
         for watch in [watch for watch in self._watches.values() if watch.prefers_leader]:
             watch.tried_leader = ""
-            if watch.node_id not in ("", leader):
+            if watch.node_id and watch.node_id != leader:
                 self._send(watch.node_id, CancelWatch(watch.number))
                 self._renumber(watch)
                 self._begin(watch.number)
@@ -213,10 +219,11 @@ class WatchClient:
         self._unconfirmed.pop(message.watch, None)
         watch.attempt_s = CONFIRMATION.first_s
         if isinstance(message, WatchBroken):
-            self._broken(message, watch)
+            self._handle_broken_watch(message, watch)
             return
         watch.tried_leader = ""
         watch.searched.clear()
+
         # A member that takes over the watch may repeat changes.
         changes = [event for event in message.events if event.mod_revision >= watch.since]
         watch.since = max(watch.since, message.revision + 1)
@@ -224,18 +231,22 @@ class WatchClient:
             watch.waiting += len(changes)
             watch.waiting_bytes += value_bytes(changes)
             watch.changes.put_nowait(changes)
-        if watch.waiting > BACKLOG or (watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES):
+
+        # The limit in bytes is for the watches of users, which are those that may pause.
+        has_too_many_bytes = watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES
+        if watch.waiting > BACKLOG or has_too_many_bytes:
             reason = (
                 f"this watch fell more than {BACKLOG} changes or {BACKLOG_BYTES >> 20} MiB behind: start a new watch"
             )
             self._fail(message.watch, NetworkError(reason))
 
-    def _broken(self, message: WatchBroken, watch: _Watch) -> None:
+    def _handle_broken_watch(self, message: WatchBroken, watch: _Watch) -> None:
         """Restart a watch that its member has ended, or fail the watch if no member has the changes that it needs.
 
         A member that has just loaded a snapshot lacks changes that the others still keep, so every member is tried.
         """
-        if message.oldest <= watch.since:
+        is_compacted = message.oldest > watch.since
+        if not is_compacted:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, message.watch)
             return
@@ -274,12 +285,14 @@ class WatchClient:
         if self._watches:
             members = self._members()
             now = self._loop.time()
-            if any(name not in members for name in self._asked):
-                self._asked = dict.fromkeys(name for name in self._asked if name in members)
+            if any(name not in members for name in self._used_members):
+                self._used_members = dict.fromkeys(name for name in self._used_members if name in members)
                 for number, watch in list(self._watches.items()):
                     if watch.node_id and watch.node_id not in members:
                         self._begin(number)
-            for number in [number for number, until in self._unconfirmed.items() if now > until]:
+
+            overdue = [number for number, until in self._unconfirmed.items() if now > until]
+            for number in overdue:
                 del self._unconfirmed[number]
                 silent = self._watches.get(number)
                 if silent is not None and silent.node_id:
@@ -298,6 +311,8 @@ class WatchClient:
 
 
 class _Watch:
+    """One watch: the member that serves it, how far it has got, and the changes that wait for its reader."""
+
     def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
         self.number = number
         self.prefers_leader = prefers_leader
@@ -311,6 +326,7 @@ class _Watch:
         self.searched: set[str] = set()
         # This is the first revision that has not arrived.
         self.since = since
+        # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         # These two count the changes that have arrived, but that the reader has not taken yet.
@@ -319,5 +335,7 @@ class _Watch:
         # If this is true, the watch pauses instead of failing while the policy forbids it.
         self.may_pause = False
         self.is_paused = False
+        # This is true until the watch is first sent to a member.
         self.is_new = True
+        # The next member has this long to confirm the watch.
         self.attempt_s = CONFIRMATION.first_s
