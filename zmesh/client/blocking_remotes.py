@@ -62,14 +62,17 @@ class BaseBlockingRemote(FunctionProxy):
         needs_info = callee.may_need_class_names(args, kwargs)
         # Keyword arguments need no names, so do not wait for a worker: a job can be spawned without one.
         if not args:
-            return callee.pack(args, kwargs, (), self._described(Op.FUNCTIONS) if needs_info else None)
-        info = self._described()
+            info = self._description(Op.FUNCTIONS) if needs_info else None
+            return callee.pack(args, kwargs, (), info)
+        info = self._description()
         if info is not None:
-            return callee.pack(args, kwargs, list(info.arguments.get("properties", ())), info if needs_info else None)
+            parameters = list(info.arguments.get("properties", ()))
+            return callee.pack(args, kwargs, parameters, info if needs_info else None)
         names = result_of(self._client, self._stub.request(Op.PARAMETERS))
         return callee.pack(args, kwargs, decode(names, type=list[str]))
 
-    def _described(self, op: Op = Op.DESCRIBE) -> FunctionInfo | None:
+    def _description(self, op: Op = Op.DESCRIBE) -> FunctionInfo | None:
+        """Return the description of the function, asking the mesh if it is not cached. Returns None without one."""
         if self._info is None:
             try:
                 found = result_of(self._client, self._stub.request(op))
@@ -83,21 +86,21 @@ class BaseBlockingRemote(FunctionProxy):
     def _result_of(self, request: Request) -> bytes:
         return self._wait(result_of, self._client, request, self._stub.on_progress)
 
-    def _answer(self, payload: bytes) -> Any:
+    def _call(self, payload: bytes) -> Any:
         stub = self._stub
         return stub.read(self._wait(result_of, self._client, stub.request(Op.CALL, payload), stub.on_progress))
 
     def _items(self, payload: bytes) -> Generator[Any]:
-        return self._read_all(self._stub.request(Op.STREAM, payload))
+        return self._read_stream(self._stub.request(Op.STREAM, payload))
 
-    def _read_all(self, request: Request) -> Generator[Any]:
+    def _read_stream(self, request: Request) -> Generator[Any]:
         requests = RequestQueue(self._client, self._stub.on_progress)
         try:
             requests.start(request)
             while (item := self._wait(requests.next_item)) is not None:
                 yield self._stub.read(item)
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         finally:
             requests.close()
@@ -128,7 +131,8 @@ class BaseBlockingRemote(FunctionProxy):
             while True:
                 asked_at = time.monotonic()
                 try:
-                    if (row := next(rows, None)) is None:
+                    row = next(rows, None)
+                    if row is None:
                         break
                     payload = self._pack(row, fixed)
                     is_slow = time.monotonic() - asked_at > SLOW_ROW_S
@@ -136,6 +140,8 @@ class BaseBlockingRemote(FunctionProxy):
                 except Exception as error:  # noqa: BLE001 - raised below
                     failure = error
                     break
+
+                # Yield the oldest result if it is ready, and wait for it if no further call may start.
                 while requests.pending and (len(requests.pending) >= ahead or requests.is_first_ready()):
                     yield stub.read_mapped(self._wait(requests.take_first))
                     # Start a new call after each result, so that the workers stay busy while the reader handles
@@ -147,7 +153,7 @@ class BaseBlockingRemote(FunctionProxy):
             if failure is not None:
                 raise failure
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         finally:
             requests.close()
@@ -159,12 +165,13 @@ class BaseBlockingRemote(FunctionProxy):
         try:
             spawned = self._result_of(self._stub.spawn_request(job_id, self._pack(args, kwargs)))
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         job_id, is_new = decode(spawned, type=tuple[str, bool])
         return BlockingJob(self, job_id, is_new=is_new)
 
-    def _failed(self, error: BaseException) -> None:
+    def _handle_error(self, error: BaseException) -> None:
+        """Prepare to re-raise an error: drop a description that may be outdated, and shorten the traceback."""
         if isinstance(error, InvalidArguments | UnknownFunction):
             self._info = None  # the function may have changed
         shorten(error, *self._stub.callee.marks.raises)
@@ -186,9 +193,9 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         try:
-            result: R = self._answer(self._pack(args, kwargs))
+            result: R = self._call(self._pack(args, kwargs))
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         return result
 
@@ -212,7 +219,7 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         try:
             results: dict[str, R | Exception] = self._all(args, kwargs)
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         return results
 
@@ -415,7 +422,7 @@ class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
         try:
             return self._items(self._pack(args, kwargs))
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
 
     def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[list[R]]:
@@ -427,7 +434,7 @@ class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
         try:
             results: dict[str, list[R] | Exception] = self._all(args, kwargs)
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
         return results
 
@@ -438,11 +445,11 @@ class BlockingNamedRemote(BlockingRemote[..., Any]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         try:
-            info = self._described()
+            info = self._description()
             payload = self._pack(args, kwargs)
-            return self._items(payload) if info is not None and info.stream else self._answer(payload)
+            return self._items(payload) if info is not None and info.stream else self._call(payload)
         except BaseException as error:
-            self._failed(error)
+            self._handle_error(error)
             raise
 
 

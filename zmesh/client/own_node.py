@@ -20,6 +20,7 @@ from zmesh.node.clients.messages import Op, Request, encode
 from zmesh.node.clients.operations import Operations
 from zmesh.node.network import AgentNetwork
 
+# These incidents can explain why a client has found no other node.
 EXPLANATIONS: Final = (
     IncidentKind.ONE_SIDED,
     IncidentKind.NO_PATH,
@@ -37,8 +38,11 @@ class ClientNetwork(AgentNetwork):
 
 
 def client_network(config: NetworkConfig) -> ClientNetwork:
+    """Create a client's own node, which has not joined yet."""
     changed = config.with_changes(client=True)
-    object.__setattr__(changed, "found_elsewhere", config.found_elsewhere)  # all workers read the same variables
+    # Keep the record of which settings came from variables or files, because other processes share those values. The
+    # config is frozen, so this needs ``object.__setattr__``.
+    object.__setattr__(changed, "found_elsewhere", config.found_elsewhere)
     return ClientNetwork(changed)
 
 
@@ -99,8 +103,9 @@ def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:
     if why := network._joined.one_way_diagnosis.reason():
         return UnknownFunction(f"{what}: {why}")
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
+    latest_reason = f" ({reasons[-1]})" if reasons else ""
     return UnknownFunction(
         f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "
         "'zmesh-node --agent MODULE', or set ZMESH_BOOTSTRAP=tcp://HOST:PORT to the address of a running node"
-        + "".join(f" ({reason})" for reason in reasons[-1:])
+        + latest_reason
     )

@@ -112,42 +112,44 @@ class AttachedSession:
         self._on_progress = on_progress
         # This is False during a read or a write, and stays False if that is interrupted. The byte stream may then be in
         # the middle of a message, so the connection must not be reused.
-        self._is_in_step = True
+        self._is_stream_intact = True
 
     @property
     def is_usable(self) -> bool:
-        return self._connection.is_usable and self._is_in_step
+        return self._connection.is_usable and self._is_stream_intact
 
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
         if max(request.op.rules.since, request.min_version) > connection.version:
             self.poll()  # The node may have been upgraded while this connection was idle.
         call, data = connection.begin(request, limits, self._on_progress)
-        if not (connection.is_usable and self.send(data, call)) and not call.is_done:
+        is_sent = connection.is_usable and self.send(data, call)
+        if not is_sent and not call.is_done:
             # The node has not received the whole request, so it is safe to send it again.
             connection.end(call, MustResend())
         return AttachedAttempt(self, call)
 
     def send(self, data: bytes, call: OpenCall) -> bool:
-        """Returns False if the node has gone, or the call has timed out."""
+        """Write all of ``data``. Returns False if the node has gone, or the call has timed out."""
         connection = self._connection
-        if not self._is_in_step:
+        if not self._is_stream_intact:
             return False
-        self._is_in_step = False
-        left = memoryview(data)
-        while left and not call.is_done:
+        self._is_stream_intact = False
+        unsent = memoryview(data)
+        while unsent and not call.is_done:
             # ``NO_SIGPIPE`` lets a program survive a restart of its node, even if it has restored the default action of
             # SIGPIPE.
             try:
-                left = left[connection.socket.send(left, NO_SIGPIPE) :]
+                sent_bytes = connection.socket.send(unsent, NO_SIGPIPE)
+                unsent = unsent[sent_bytes:]
             except TimeoutError:
                 if not self.poll():
                     connection.expire(time.monotonic())
             except OSError:  # replies to other calls may still be readable
                 connection.is_usable = False
                 break
-        self._is_in_step = not left
-        return self._is_in_step
+        self._is_stream_intact = not unsent
+        return self._is_stream_intact
 
     def wait(self, call: OpenCall) -> None:
         """Read until the call has an item, or has ended."""
@@ -169,7 +171,7 @@ class AttachedSession:
         The thread sleeps in a peek, which consumes nothing, so an interruption there loses no bytes.
         """
         connection = self._connection
-        if not self._is_in_step and connection.is_usable:
+        if not self._is_stream_intact and connection.is_usable:
             connection.lose()
         connection.heard_at = time.monotonic()
         while not (call.is_done or call.items):
@@ -193,13 +195,14 @@ class AttachedSession:
             unix.settimeout(CHECK_S)
 
     def _read(self) -> bool:
+        """Read once, for at most the socket's timeout, and process the bytes. Returns whether there were any."""
         connection = self._connection
-        was_in_step = self._is_in_step
-        self._is_in_step = False
+        was_intact = self._is_stream_intact
+        self._is_stream_intact = False
         try:
             data = connection.socket.recv(READ_BYTES)
         except (TimeoutError, BlockingIOError):
-            self._is_in_step = was_in_step
+            self._is_stream_intact = was_intact
             return False
         except OSError:
             data = b""
@@ -209,7 +212,7 @@ class AttachedSession:
             data = b""
         if not data:
             connection.lose(partial(NotJoined, CLOSED) if self._pool.is_closed else None)
-        self._is_in_step = was_in_step
+        self._is_stream_intact = was_intact
         return bool(data)
 
     def close(self) -> None:
@@ -245,13 +248,18 @@ class AttachedAttempt:
     def next_item(self, until: float | None = None) -> bytes | None:
         """Return the stream's next item, or None at its end. Send credit to the node, so that it sends more items."""
         call = self._call
-        if not call.items and (credit := call.take_credit()):
-            self._session.send(credit, call)
-        if not call.items and until is None:
-            self._session.wait(call)
-        elif not call.items and until is not None:
-            self._session.wait_for_item(call, until)
         if not call.items:
+            credit = call.take_credit()
+            if credit:
+                self._session.send(credit, call)
+        # Items may have arrived while the credit was being sent.
+        if not call.items:
+            if until is None:
+                self._session.wait(call)
+            else:
+                self._session.wait_for_item(call, until)
+        if not call.items:
+            # The stream has ended. If it has failed, this call raises its error.
             call.result()
             return None
         item, credit = call.take_item()

@@ -43,7 +43,7 @@ class LoopPortal:
     """
 
     def __init__(self, network: AgentNetwork, loop: asyncio.AbstractEventLoop | None) -> None:
-        """Without ``loop``, calls wait in the queue."""
+        """Create a portal to ``loop``. While that is None, calls wait in the queue."""
         self.network = network
         self.loop = loop
         self.operations = LocalOperations(network)
@@ -93,6 +93,7 @@ class ThreadWaiter:
         self.portal = portal
         self._on_progress = on_progress
         self._reports: deque[Progress] | None = None if on_progress is None else deque(maxlen=MAX_REPORTS)
+        # The lock serves as a signal: the thread sleeps by acquiring it, and the loop wakes the thread by releasing it.
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
 
@@ -145,8 +146,10 @@ class LoopCall:
         self._result: Any = None
         self._error: BaseException | None = None
         self.is_done = False
+        # A call is *cancelled* when it is told to stop, and *abandoned* once it has ended without a result or an error.
         self._is_cancelled = False
         self._is_abandoned = False
+        # Only a ``LoopStream`` has items.
         self.items: deque[bytes] | tuple[()] = ()
 
     def start(self) -> None:
@@ -273,6 +276,7 @@ class PortalSession:
 
     def start(self, request: Request, _limits: object) -> LoopCall:
         operations = self._waiter.portal.operations
+        # Only operations that stream have a window.
         if request.op.rules.window:
             return self.submit(LoopStream(self._waiter, operations.items(request, self._report), window_of(request)))
         return self.submit(LoopCall(self._waiter, partial(operations.perform, request, self._report)))

@@ -168,11 +168,12 @@ class RequestQueue:
         queued.attempt = session.start(queued.request, queued.limits)
 
     def _resend(self, until: float = inf) -> None:
+        """Start a new attempt at each request that needs one. A sole request first closes its old sessions."""
         if len(self.pending) == 1:
             self.close()
-        for each in self.pending:
-            if each.miss is not None or each.attempt.must_resend:
-                self._send(each, until)
+        for queued in self.pending:
+            if queued.miss is not None or queued.attempt.must_resend:
+                self._send(queued, until)
 
 
 def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
@@ -233,7 +234,8 @@ class BlockingReplyStream:
         except TimeoutError:
             raise
         except (NetworkError, OSError):
-            if self._close():
+            was_open = self._close()
+            if was_open:
                 raise
             return None  # Another thread has closed the stream.
         if item is None:
@@ -244,7 +246,7 @@ class BlockingReplyStream:
         self._close()
 
     def _close(self) -> bool:
-        """Returns whether the stream was open."""
+        """Close the stream, and return whether it was open."""
         was_open = not self._is_closed
         self._is_closed = True
         self._requests.close()
@@ -318,4 +320,4 @@ def plain_options(given: dict[str, Any]) -> Options:
         converted["resume"] = bool(given["resume"])
     if to is not None and not isinstance(to, Capability):
         converted["to"] = int(to)
-    return Options(**given | converted)
+    return Options(**(given | converted))

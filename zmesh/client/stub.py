@@ -23,12 +23,13 @@ class Stub:
     """
 
     def __init__(self, callee: Callee, options: CallOptions) -> None:
-        """Raises ``UsageError``."""
+        """Validate the options, and convert them for requests. Raises ``UsageError``."""
         given = checked_call_options(callee.name, options)
         self.callee = callee
         self.name = callee.name
         self.read: Callable[[bytes], Any] = callee.read
         self.given = dict(given)
+        # If the options suit only jobs, this is the error message for an ordinary call.
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = plain_options(given)
@@ -75,7 +76,7 @@ class Stub:
 
     def read_all(self, data: bytes) -> dict[str, Any]:
         """Decode the reply to ``all``, which calls every worker: map each worker to its result or its exception."""
-        return {worker: self._outcome(each) for worker, each in decode(data, type=Outcomes).items()}
+        return {worker: self._outcome(outcome) for worker, outcome in decode(data, type=Outcomes).items()}
 
     def _outcome(self, outcome: bytes | list[bytes] | Failure) -> Any:
         if isinstance(outcome, Failure):

@@ -144,6 +144,7 @@ class ClientRights:
             self._record(error, "node", "", NODE_RULE)
 
     def _record(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
+        """Count a refusal and return its error. It is audited only if the client has a name and there is a ``rule``."""
         _recorded.add(error)
         who = f"token {self.name}" if self.name and rule else ""
         with suppress(NetworkError):  # The node may have left the mesh.
@@ -238,6 +239,7 @@ class Caller(ClientRights):
         self._set_token(other._token)
 
     def _set_token(self, token: Token | None) -> None:
+        """Switch to ``token``, or become invalid for None. The listeners are notified of any change."""
         is_valid = token is not None
         if is_valid == self._is_valid and token in (None, self._token):
             return
@@ -262,7 +264,8 @@ class Caller(ClientRights):
                 f"the token {self.name!r} does not allow you to {what}: create one with {_missing_right(act, target)}"
             )
             raise self._record(Refused(text), "limits", what, "the limits of the token")
-        if roles := self._token.roles:
+        roles = self._token.roles
+        if roles:
             try:
                 self.network.check_roles(roles, zmesh.security.Act(act), target, who=f"token {self.name}")
             except Refused as error:
@@ -274,7 +277,8 @@ class Caller(ClientRights):
 
     def _is_within_limits(self, act: str, target: str | int) -> bool:
         """Whether the token's own limits (``zmesh token --may``) allow the action."""
-        if (limits := self._limits) is None:
+        limits = self._limits
+        if limits is None:
             return True
         everybody = limits.actor("", ())
         acts = zmesh.security.Act
@@ -295,7 +299,8 @@ class Caller(ClientRights):
             known = {}
         token = self._token
         at_ms = now_ms()
-        if not (self._is_valid and known.get(token.digest) is token and at_ms < token.expires_ms):
+        is_unchanged = self._is_valid and known.get(token.digest) is token
+        if not is_unchanged or at_ms >= token.expires_ms:
             self.refresh(known, at_ms)
         return self._is_valid
 
@@ -303,12 +308,13 @@ class Caller(ClientRights):
         """Reload the caller's token from ``known``. Notify the listeners if the token has changed or become invalid."""
         token = known.get(self._token.digest)
         if self.follows_renewals and (token is None or at_ms >= token.expires_ms):
-            valid = (each for each in known.values() if at_ms < each.expires_ms)
-            token = next((each for each in valid if each.identity == self._token.identity), None)
+            valid = (secret for secret in known.values() if at_ms < secret.expires_ms)
+            token = next((secret for secret in valid if secret.identity == self._token.identity), None)
         if token is None or at_ms >= token.expires_ms:
             self._set_token(None)
         elif token is not self._token or not self._is_valid:
             self._set_token(token)
+            # Adopt even an equal token, which ``_set_token`` ignores, because ``is_valid`` compares by identity.
             self._token = token
 
     def check_valid(self) -> None:
@@ -333,14 +339,18 @@ def act_to_join(queue: str | None) -> str:
 
 
 def _described(act: str, target: str | int) -> str:
-    return f"{act} agent {target}" if isinstance(target, int) else f"{SUBSCRIBE if act == WATCH else act} {target}"
+    if isinstance(target, int):
+        return f"{act} agent {target}"
+    verb = SUBSCRIBE if act == WATCH else act
+    return f"{verb} {target}"
 
 
 def _missing_right(act: str, target: str | int) -> str:
     """Return the option of ``zmesh token`` that would allow an action."""
     if isinstance(target, int):
         return "--may 'ask CAPABILITY', for a capability of this agent"
-    option = f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
+    right = act if act == "administer" else f"{act} {target}"
+    option = f"--may {shlex.quote(right)}"
     return f"{_missing_right(SUBSCRIBE, target)}, or the narrower {option}" if act == WATCH else option
 
 
@@ -363,9 +373,10 @@ class AuthorizedRequest:
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """With ``needs_token=False``, the request keeps running even if its token expires or is revoked.
+        """Prepare one request of the client with these rights.
 
-        In that case, the frontend must withhold the results until the client has a valid token.
+        With ``needs_token=False``, the request keeps running even if its token expires or is revoked. The frontend must
+        then withhold the results until the client has a valid token.
         """
         self.rights = rights
         # These (action, target) pairs are authorized again whenever the client's rights change.
@@ -390,8 +401,10 @@ class AuthorizedRequest:
         self._task = None
         self.is_open = False
         # Turn our own cancellation into ``Refused``, unless something else has cancelled the task too.
-        if self._is_cancelling and task is not None and not task.uncancel() and self.refusal is not None:
-            raise self.refusal from None
+        if self._is_cancelling and task is not None:
+            other_cancellations = task.uncancel()
+            if not other_cancellations and self.refusal is not None:
+                raise self.refusal from None
         if error is not None:
             self.rights.record_refusal(error)
 
@@ -449,7 +462,8 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
                 else:
                     await wakeup.wait()
                     wakeup.clear()
-            if (item := next_item.result()) is None:
+            item = next_item.result()
+            if item is None:
                 return
             yield item
     finally:
@@ -491,13 +505,14 @@ class TokenValidator:
         """Authenticate a bearer token, ignoring outer whitespace. Raises ``Unauthenticated``, ``KeystoreError``."""
         text = text.strip()
         digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()
-        return self._owner(digest if text else b"", frontend, address)
+        return self._authenticate(digest if text else b"", frontend, address)
 
     def key_owner(self, public_key: bytes, address: str) -> Caller:
         """Authenticate a Z85-encoded CURVE public key. Raises ``Unauthenticated``, ``KeystoreError``."""
-        return self._owner(public_key, Frontend.ZEROMQ, address)
+        return self._authenticate(public_key, Frontend.ZEROMQ, address)
 
-    def _owner(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
+    def _authenticate(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
+        """Return the caller for a digest, which is empty if no token was sent. A refusal is recorded and raised."""
         token = self.known().get(digest)
         address = address or "an unknown address"
         problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"

@@ -70,8 +70,10 @@ class BufferedMessage(Struct, eq=False):
     number: int
     message: AgentMessage
     outcome: asyncio.Future[AgentMessage | None] | None
+    # This many events were dropped just before this message, and have not been reported yet.
     missed_before: int = 0
     is_read: bool = False
+    # The message counts against the ``BurstQuota``, instead of the buffer's own limits.
     is_borrowed: bool = False
 
 
@@ -95,7 +97,7 @@ class EventBuffer:
         *,
         sorts_by_priority: bool = False,
     ) -> None:
-        """``overflow`` is ``DROP_OLDEST`` or ``DROP_NEWEST``.
+        """Create an empty buffer. ``overflow`` is ``DROP_OLDEST`` or ``DROP_NEWEST``.
 
         Clients refer to messages by number, so the buffers of one client must share the iterator ``numbers``.
         """
@@ -108,7 +110,8 @@ class EventBuffer:
         # These two queues hold the entries that ``take`` has not returned yet.
         self._ordinary: OrderedDict[BufferedMessage, None] = OrderedDict()
         self._urgent: OrderedDict[BufferedMessage, None] = OrderedDict()
-        self._events = 0
+        # These two count the published events in the buffer, apart from borrowed ones and those with a future.
+        self._event_count = 0
         self._event_bytes = 0
         self._missed = 0
         self._wakeup = asyncio.Event()
@@ -131,29 +134,37 @@ class EventBuffer:
                     self.miss(1)
                     return None
                 self._drop_oldest()
-        entry = BufferedMessage(next(self._numbers), message, outcome, 0 if self._drops_oldest else self.take_missed())
+
+        # With ``DROP_NEWEST``, the gap lies just before this message. With ``DROP_OLDEST``, it precedes the queue.
+        missed_before = 0 if self._drops_oldest else self.take_missed()
+        entry = BufferedMessage(next(self._numbers), message, outcome, missed_before)
         self.entries[entry.number] = entry
         is_urgent = self._sorts_by_priority and message.priority >= MessagePriority.HIGH
-        (self._urgent if is_urgent else self._ordinary)[entry] = None
+        queue = self._urgent if is_urgent else self._ordinary
+        queue[entry] = None
+
         if is_borrowed:
             entry.is_borrowed = True
         elif outcome is None:
-            self._events += 1
+            self._event_count += 1
             self._event_bytes += len(message.payload)
         else:
             outcome.add_done_callback(lambda _: self.end(entry))  # The requester may give up.
         if self.is_closed:
+            # Closing again fails the new message.
             self.close()
         self._wakeup.set()
         return outcome
 
     def _is_full(self, size_bytes: int) -> bool:
         if not self._drops_oldest:
-            return self._event_bytes + self._events * EVENT_OVERHEAD_BYTES >= MAX_EVENT_BYTES
-        return self._events >= MAX_EVENTS or (self._events > 0 and self._event_bytes + size_bytes > MAX_EVENT_BYTES)
+            return self._event_bytes + self._event_count * EVENT_OVERHEAD_BYTES >= MAX_EVENT_BYTES
+        return self._event_count >= MAX_EVENTS or (
+            self._event_count > 0 and self._event_bytes + size_bytes > MAX_EVENT_BYTES
+        )
 
     def _drop_oldest(self) -> None:
-        oldest = next(each for each in itertools.chain(self._ordinary, self._urgent) if each.outcome is None)
+        oldest = next(entry for entry in itertools.chain(self._ordinary, self._urgent) if entry.outcome is None)
         self.end(oldest)
         if not oldest.is_read:
             self.miss(1)
@@ -186,7 +197,8 @@ class EventBuffer:
         if self._missed and (self._drops_oldest or not queue):
             return self.take_missed()
         entry = next(iter(queue))
-        if missed := entry.missed_before:
+        missed = entry.missed_before
+        if missed:
             entry.missed_before = 0
             return missed
         del queue[entry]
@@ -206,7 +218,7 @@ class EventBuffer:
         if entry.is_borrowed:
             self._quota.release(entry.message)
         elif entry.outcome is None:
-            self._events -= 1
+            self._event_count -= 1
             self._event_bytes -= len(entry.message.payload)
         elif entry.outcome.done():
             return

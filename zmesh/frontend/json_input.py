@@ -27,6 +27,8 @@ _TOKENS: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|[\[{]|[\]}]|[^"\[\]{}]+', re.D
 
 def for_json(value: object) -> Any:
     """Convert a shared value for JSON. Each part below ``MAX_LEVELS`` is replaced by a string that says so."""
+    # A stack replaces recursion. Each entry names a part by its container and key, so that the part can be replaced by
+    # its copy. The list ``top`` gives the value itself such a container.
     top: list[Any] = [value]
     pending: list[tuple[Any, Any, int]] = [(top, 0, 0)]
     while pending:
@@ -55,6 +57,7 @@ def outline(text: str | bytes) -> dict[str, Any]:
         text = text.decode(errors="replace")
     level = 0
     kept = []
+    # Keep the tokens of the outer object (level 1), and write "null" where a value of level 2 ends.
     for token in _TOKENS.findall(text):
         if token in "[{":
             level += 1

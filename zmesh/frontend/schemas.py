@@ -27,7 +27,8 @@ def linked(schema: dict[str, Any]) -> dict[str, Any]:
         parent = pending.pop()
         if isinstance(parent, dict) and isinstance(parent.get("$ref"), str):
             references.append(parent)
-        for key in parent if isinstance(parent, dict) else range(len(parent)):
+        keys = parent.keys() if isinstance(parent, dict) else range(len(parent))
+        for key in keys:
             if isinstance(parent[key], dict | list):
                 parent[key] = parent[key].copy()
                 pending.append(parent[key])
@@ -42,12 +43,16 @@ def _resolve(reference: dict[str, Any], definitions: dict[str, Any]) -> None:
 
     The definition may itself be a reference. A dangling or circular reference adds no constraint.
     """
-    seen = set()
-    while isinstance(name := reference.pop("$ref", None), str) and name not in seen:
+    seen: set[str] = set()
+    while True:
+        name = reference.pop("$ref", None)
+        if not isinstance(name, str) or name in seen:
+            return
         seen.add(name)
         definition = definitions.get(name.removeprefix(DEFINITIONS))
         if isinstance(definition, dict):
-            reference |= definition | reference
+            for keyword, value in definition.items():
+                reference.setdefault(keyword, value)
 
 
 def alternatives(schema: object) -> list[dict[str, Any]]:
@@ -60,18 +65,19 @@ def alternatives(schema: object) -> list[dict[str, Any]]:
     seen: set[int] = set()
     pending = [schema]
     while pending:
-        each = pending.pop()
-        if not isinstance(each, dict):
+        current = pending.pop()
+        if not isinstance(current, dict):
+            # Anything that is not an object becomes the empty schema, which allows any value.
             found.append({})
-        elif id(each) not in seen:
-            seen.add(id(each))
-            members = _members_of(each)
+        elif id(current) not in seen:
+            seen.add(id(current))
+            members = _members_of(current)
             if members:
                 pending += reversed(members)
-            elif isinstance(each.get("type"), list):
-                found += [each | {"type": kind} for kind in each["type"]]
+            elif isinstance(current.get("type"), list):
+                found += [current | {"type": kind} for kind in current["type"]]
             else:
-                found.append(each)
+                found.append(current)
     return found
 
 

@@ -2,6 +2,9 @@
 
 A client that may write a key but not read it learns nothing about the key from the answer: no sum, version or earlier
 value, and not whether it existed.
+
+A *strong* key is in the Raft store, and has a revision. All other keys are in the *weak* store, where concurrent writes
+leave several values, called *siblings*. A vector clock tells which of them a writer has *seen*, and so replaces.
 """
 
 from __future__ import annotations
@@ -71,14 +74,14 @@ class ClientState:
     """
 
     def __init__(self, rights: ClientRights, timeout_s: float | None = None, *, keeps_packed: bool = False) -> None:
-        """``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``.
+        """Create the view. ``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``.
 
         Values that were stored as packed MessagePack are returned as JSON, unless ``keeps_packed`` is set.
         """
         self._keeps_packed = keeps_packed
         self._rights = rights
         self._state = rights.network.state
-        self._limit = {} if timeout_s is None else {"timeout_s": timeout_s}
+        self._timeout_option = {} if timeout_s is None else {"timeout_s": timeout_s}
 
     def may_read(self, key: str) -> bool:
         """Whether both the caller and the node may read a key."""
@@ -89,14 +92,15 @@ class ClientState:
 
         During a dry run of a policy (``zmesh policy observe``), ``decide`` counts the keys that the policy would hide.
         """
-        if is_shown := self.may_read(key):
+        is_shown = self.may_read(key)
+        if is_shown:
             self._rights.decide(READ, key)
         return is_shown
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def contents(self, key: str) -> dict[str, Any]:
-        """See ``State.contents``."""
+        """Return everything that a key holds in the weak store, by kind."""
         self._rights.check(READ, key)
         return await self._contents(key)
 
@@ -104,9 +108,9 @@ class ClientState:
         return {kind: readable_value(value) for kind, value in (await self._state.contents(key)).items()}
 
     async def get(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> DistributedState | None:
-        """See ``State.get``."""
+        """Return a key's value, or None if it has none."""
         self._rights.check(READ, key)
-        found = await self._state.get(key, consistency=consistency, **self._limit)
+        found = await self._state.get(key, consistency=consistency, **self._timeout_option)
         return found and self._readable(found)
 
     async def read(
@@ -124,7 +128,7 @@ class ClientState:
         self, key: str, consistency: ConsistencyLevel, contents: Mapping[str, Any], *, with_conflicts: bool
     ) -> KeyState:
         try:
-            found = await self._state.get(key, consistency=consistency, **self._limit)
+            found = await self._state.get(key, consistency=consistency, **self._timeout_option)
         except ConcurrentWrites:
             if not with_conflicts:
                 raise
@@ -141,11 +145,11 @@ class ClientState:
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
         self._rights.check(READ, key)
-        item = await self._state.strong(key, **self._limit).item()
+        item = await self._state.strong(key, **self._timeout_option).item()
         return None if item is None else (readable_bytes(item.value), item.mod_revision)
 
     async def siblings(self, key: str) -> list[DistributedState]:
-        """See ``State.siblings``."""
+        """Return all concurrent values of a key, the latest last."""
         self._rights.check(READ, key)
         return [self._readable(sibling) for sibling in await self._state.siblings(key)]
 
@@ -161,11 +165,14 @@ class ClientState:
     async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
         """Return ``(key, kind, value)`` for each key with this prefix that the caller may read."""
         if is_strong:
-            values = await self._state.strong_items(prefix, **self._limit)
+            values = await self._state.strong_items(prefix, **self._timeout_option)
             found = [(key, STRONG, readable_bytes(value)) for key, value in values.items()]
         else:
             keys = filter(self.may_read, await self._state.keys(prefix))
-            found = [(key, kind, value) for key in keys for kind, value in (await self._contents(key)).items()]
+            found = []
+            for key in keys:
+                contents = await self._contents(key)
+                found.extend((key, kind, value) for kind, value in contents.items())
         return [(key, kind, value) for key, kind, value in found if self._shows(key)]
 
     def _readable(self, state: DistributedState) -> DistributedState:
@@ -184,7 +191,12 @@ class ClientState:
         # This has the keys whose values the caller has received. A key maps to True if the caller has since lost the
         # right to read it, and so may have missed changes.
         shown: dict[str, bool] = {}
-        stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
+
+        def mark_unreadable() -> None:
+            unreadable = [key for key in shown if not self.may_read(key)]
+            shown.update(dict.fromkeys(unreadable, True))
+
+        stop = self._rights.listen(mark_unreadable)
         try:
             async with aclosing(with_rights_changes(self._rights, self._state.watch(prefix))) as changes:
                 async for changed in changes:
@@ -198,7 +210,8 @@ class ClientState:
                             shown[key] = False
                             yield key, contents
                         # Report a removal only if the caller has seen the key.
-                        elif contents is not None and shown.pop(key, None) is not None:
+                        elif contents is not None and key in shown:
+                            del shown[key]
                             yield key, contents
         finally:
             stop()
@@ -242,7 +255,7 @@ class ClientState:
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
         """Yield the value of a strong key, and then each new one; None while it has none."""
         self._rights.check(READ, key)
-        async with aclosing(self._state.strong(key, **self._limit).watch()) as values:
+        async with aclosing(self._state.strong(key, **self._timeout_option).watch()) as values:
             async for value in values:
                 yield value and readable_bytes(value)
 
@@ -274,9 +287,10 @@ class ClientState:
         seen: Mapping[str, int] | None = None,
         agent_id: int = 0,
     ) -> WriteResult:
-        """See ``State.put``. With ``seen`` a strong key is written only if it is unchanged: raises ``ValueChanged``."""
+        """Write a key. With ``seen``, a strong key that has changed meanwhile raises ``ValueChanged``."""
         # Only ``State.put`` records the writer of a strong key, but it supports neither a condition nor a ttl.
-        if consistency is ConsistencyLevel.STRONG and not (agent_id and seen is None and ttl_s is None):
+        records_writer = agent_id and seen is None and ttl_s is None
+        if consistency is ConsistencyLevel.STRONG and not records_writer:
             revision = None if seen is None else seen.get(STRONG, 0)
             return await self.put_strong(key, data, ttl_s=ttl_s, revision=revision)
         self._rights.check(WRITE, key)
@@ -315,17 +329,18 @@ class ClientState:
     ) -> WriteResult:
         """Write a strong key, if it still has ``revision``; 0 for a key that must be new. Raises ``ValueChanged``."""
         with self._writing_strong(key, revision) as fence:
-            written = await self._state.strong(key, **self._limit).put(data, ttl_s=ttl_s, fence=fence)
+            written = await self._state.strong(key, **self._timeout_option).put(data, ttl_s=ttl_s, fence=fence)
         return WriteResult(written, {STRONG: written}) if self.may_read(key) else WriteResult()
 
     async def delete_strong(self, key: str, *, revision: int | None = None) -> bool:
         """Delete a strong key. ``revision`` is a condition as in ``put_strong``, and the result is as in ``delete``."""
         with self._writing_strong(key, revision) as fence:
-            existed = await self._state.strong(key, **self._limit).delete(fence=fence)
+            existed = await self._state.strong(key, **self._timeout_option).delete(fence=fence)
         return existed or not self.may_read(key)
 
     @contextmanager
     def _writing_strong(self, key: str, revision: int | None) -> Iterator[zmesh.Fence | None]:
+        """Authorize a strong write, and yield the fence that makes it conditional on ``revision``, if there is one."""
         self._rights.check(WRITE, key)
         # A conditional write needs the right to read, because its outcome reveals when the key was last written.
         if revision is not None:

@@ -27,20 +27,22 @@ def summarize(payload: bytes, encoding: Encoding) -> str:
     A payload without an ``encoding`` is shown as text. If it also decodes as MessagePack, that reading is appended as
     "(as packed: ...)".
     """
-    value = _value_summary(payload, is_json=encoding == Encoding.JSON)
-    if encoding and value is not None:
-        return value
+    decoded = _value_summary(payload, is_json=encoding == Encoding.JSON)
+    if encoding and decoded is not None:
+        return decoded
     # A character has at most four bytes in UTF-8.
     text = payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
-    shown = SHOWN_CHARACTERS if value is None else 4 * SHOWN_ITEMS
-    if len(text) > shown or len(payload) > 4 * SHOWN_CHARACTERS:
-        text = f"{text[:shown]}... ({len(payload):,} bytes)"
+    # Less of the text is shown if the decoded value follows it.
+    max_characters = SHOWN_CHARACTERS if decoded is None else 4 * SHOWN_ITEMS
+    if len(text) > max_characters or len(payload) > 4 * SHOWN_CHARACTERS:
+        text = f"{text[:max_characters]}... ({len(payload):,} bytes)"
     if encoding:
         return f"{text} (labelled as {encoding.name.lower()}, but invalid or too large to show)"
-    return text if value is None else f"{text} (as packed: {value})"
+    return text if decoded is None else f"{text} (as packed: {decoded})"
 
 
 def _value_summary(payload: bytes, *, is_json: bool) -> str | None:
+    """Decode a payload and return it as abbreviated JSON, or None if it is invalid or too large."""
     if len(payload) > MAX_DECODED_BYTES and (is_json or not wire.has_few_items(payload, MAX_DECODED_ITEMS)):
         return None
     try:
@@ -48,7 +50,9 @@ def _value_summary(payload: bytes, *, is_json: bool) -> str | None:
         text = wire.write(_abbreviated(decoded.value), as_json=True).decode()
     except (msgspec.DecodeError, Mismatch, *wire.UNWRITABLE):
         return None
-    if is_json and len(payload) <= SHOWN_CHARACTERS and payload.isascii() and b"\n" not in payload.strip():
+    # Short JSON on one line is shown as its sender wrote it.
+    is_short_json = is_json and len(payload) <= SHOWN_CHARACTERS
+    if is_short_json and payload.isascii() and b"\n" not in payload.strip():
         return payload.decode().strip()
     return text if len(text) <= MAX_SUMMARY_CHARACTERS else f"{text[:MAX_SUMMARY_CHARACTERS]}..."
 

@@ -48,9 +48,9 @@ class ExpiringToken(NamedTuple):
 
 def expiring_tokens(network: AgentNetwork) -> list[ExpiringToken]:
     """Check the tokens of all gateways of a node now, and return those that expire, the most urgent first."""
-    found = sorted(each for monitor in _monitors.get(network, ()) for each in monitor.check())
+    found = sorted(token for monitor in _monitors.get(network, ()) for token in monitor.check())
     # Keep only the most urgent entry for each name.
-    return sorted({each.name: each for each in reversed(found)}.values())
+    return sorted({token.name: token for token in reversed(found)}.values())
 
 
 class ExpiryMonitor:
@@ -95,10 +95,13 @@ class ExpiryMonitor:
             found = list(self._find())
         except KeystoreError:  # Requests report that the file is unreadable.
             return []
-        self._report({each.name: each.reason for each in sorted(found, reverse=True) if not each.is_short_lived})
+        # The most urgent secret of each token comes last, and so supplies the reason.
+        by_rising_urgency = sorted(found, reverse=True)
+        self._report({token.name: token.reason for token in by_rising_urgency if not token.is_short_lived})
         return found
 
     def _find(self) -> Iterator[ExpiringToken]:
+        """Yield the secrets in use that expire soon, and stop tracking those that are revoked or no longer used."""
         known = self._tokens.known()
         latest_by_name = {token.name: token for token in known.values()}
         now = asyncio.get_running_loop().time()
@@ -124,9 +127,11 @@ class ExpiryMonitor:
 
     def _idle_limit_s(self, token: Token, latest: Token) -> float:
         """Return for how long after its last use a secret still counts as in use."""
-        if token is not latest and self._used_at.get(latest.digest, -math.inf) >= self._used_at[token.digest]:
+        latest_used_at = self._used_at.get(latest.digest, -math.inf)
+        if token is not latest and latest_used_at >= self._used_at[token.digest]:
             return SWITCHED_S
-        return LOG_INTERVAL_S if latest.expires_ms - latest.made_ms < SHORT_LIVED_MS else IN_USE_S
+        is_short_lived = latest.expires_ms - latest.made_ms < SHORT_LIVED_MS
+        return LOG_INTERVAL_S if is_short_lived else IN_USE_S
 
     def _report(self, reasons: dict[str, str]) -> None:
         if self._network.is_joined:

@@ -85,24 +85,28 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
     entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
     topics: dict[str, TopicSummary] = {}
     consumers: list[TopicConsumer] = []
+    # Each pair is a topic and a node that lags behind one of its publishers.
     slow_links: set[tuple[str, str]] = set()
     for node_id, reported in entries.items():
-        for each in reported:
-            if not rights.may(WATCH, each.group):
+        for entry in reported:
+            if not rights.may(WATCH, entry.group):
                 continue
-            if isinstance(each, ReportedPublisher):
-                names = [_agent_name(rights.network, agent_id) for agent_id in each.agents]
-                if each.has_clients:
-                    names.append("attached clients")
-                numbers = each.messages, each.messages_per_s, each.bytes_per_s, each.idle_s
-                topic = topics.setdefault(each.group, TopicSummary(each.group))
-                topic.publishers.append(TopicSource(node_id, names, *numbers))
-                topic.messages_per_s += each.messages_per_s
-                topic.bytes_per_s += each.bytes_per_s
-                slow_links.update((each.group, slow) for slow in each.slow_nodes)
+            if isinstance(entry, ReportedPublisher):
+                topic = topics.setdefault(entry.group, TopicSummary(entry.group))
+                _add_publisher(rights.network, topic, node_id, entry)
+                slow_links.update((entry.group, slow) for slow in entry.slow_nodes)
             else:
-                agent = node_id, each.agent_id, _agent_name(rights.network, each.agent_id)
-                consumers.append(TopicConsumer(*agent, each.group, each.mode, each.queue, each.waiting, each.is_slow))
+                consumer = TopicConsumer(
+                    node_id=node_id,
+                    agent_id=entry.agent_id,
+                    name=_agent_name(rights.network, entry.agent_id),
+                    pattern=entry.group,
+                    mode=entry.mode,
+                    queue=entry.queue,
+                    waiting=entry.waiting,
+                    is_slow=entry.is_slow,
+                )
+                consumers.append(consumer)
     _add_subscribers(topics, consumers, pattern)
     for name, node_id in slow_links:
         _mark_slow_node(topics[name], node_id)
@@ -112,31 +116,44 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
 async def add_durable_groups(rights: ClientRights, listing: TopicListing, pattern: str, timeout_s: float) -> None:
     """Add each durable group to the matching topics of a listing. If none matches, add an entry for its pattern."""
     groups = await list_durable_groups(rights.network, timeout_s)
-    groups = [each for each in groups if overlaps(pattern, each.pattern) and rights.may(WATCH, each.pattern)]
+    groups = [group for group in groups if overlaps(pattern, group.pattern) and rights.may(WATCH, group.pattern)]
     index: WildcardIndex[DurableGroupSummary] = WildcardIndex()
-    for each in groups:
-        index.add(each.pattern, each)
+    for group in groups:
+        index.add(group.pattern, group)
     for topic in listing.topics:
         topic.durable_groups = index.match(topic.topic)
-    listed = {each for topic in listing.topics for each in topic.durable_groups}
-    for name in sorted({each.pattern for each in groups if each not in listed}):
+    listed = {group for topic in listing.topics for group in topic.durable_groups}
+    for name in sorted({group.pattern for group in groups if group not in listed}):
         listing.topics.append(TopicSummary(name, durable_groups=list(index.patterns[name])))
+
+
+def _add_publisher(network: AgentNetwork, topic: TopicSummary, node_id: str, reported: ReportedPublisher) -> None:
+    """Add a publishing node and its traffic to a topic."""
+    names = [_agent_name(network, agent_id) for agent_id in reported.agents]
+    if reported.has_clients:
+        names.append("attached clients")
+    topic.publishers.append(
+        TopicSource(node_id, names, reported.messages, reported.messages_per_s, reported.bytes_per_s, reported.idle_s)
+    )
+    topic.messages_per_s += reported.messages_per_s
+    topic.bytes_per_s += reported.bytes_per_s
 
 
 def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicConsumer], pattern: str) -> None:
     """Add each subscriber to the matching entries of ``topics``. If none matches, add an entry for its pattern."""
     index: WildcardIndex[TopicConsumer] = WildcardIndex()
-    for each in consumers:
-        index.add(each.pattern, each)
-        name = pattern if is_pattern(each.pattern) else each.pattern
+    for consumer in consumers:
+        index.add(consumer.pattern, consumer)
+        # A topic without publishers is listed too, if the subscriber or the query names it without a wildcard.
+        name = pattern if is_pattern(consumer.pattern) else consumer.pattern
         if not is_pattern(name):
             topics.setdefault(name, TopicSummary(name))
     for topic in topics.values():
         topic.subscribers = index.match(topic.topic)
-    listed = {each for topic in topics.values() for each in topic.subscribers}
-    for each in consumers:
-        if each not in listed:
-            topics.setdefault(each.pattern, TopicSummary(each.pattern)).subscribers.append(each)
+    listed = {consumer for topic in topics.values() for consumer in topic.subscribers}
+    for consumer in consumers:
+        if consumer not in listed:
+            topics.setdefault(consumer.pattern, TopicSummary(consumer.pattern)).subscribers.append(consumer)
 
 
 def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
@@ -144,10 +161,11 @@ def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
 
     If one of these subscribers is already marked, assume that it causes the lag, and leave the others unmarked.
     """
-    affected = [each for each in topic.subscribers if each.node_id == node_id and each.mode == "all"]
-    if not any(each.is_slow for each in affected):
+    affected = [consumer for consumer in topic.subscribers if consumer.node_id == node_id and consumer.mode == "all"]
+    if not any(consumer.is_slow for consumer in affected):
         topic.subscribers = [
-            msgspec.structs.replace(each, is_slow=True) if each in affected else each for each in topic.subscribers
+            msgspec.structs.replace(consumer, is_slow=True) if consumer in affected else consumer
+            for consumer in topic.subscribers
         ]
 
 
@@ -195,7 +213,8 @@ def subscriber_id(network: AgentNetwork, options: SubscribeOptions) -> int | Non
 
 async def join_topic(network: AgentNetwork, agent: Agent, options: SubscribeOptions) -> None:
     """Subscribe a client's agent. A durable subscription needs an agent of its own, with a ``subscriber_id``."""
-    await (local.join if options.durable else local.add_topic)(node_of(network), agent, options)
+    join = local.join if options.durable else local.add_topic
+    await join(node_of(network), agent, options)
 
 
 def is_event(message: AgentMessage, topic: str) -> bool:
@@ -229,6 +248,7 @@ class ClientFeed:
         self.is_away = False
         self._rights = rights
         self._clock = asyncio.get_running_loop().time
+        # Each entry is the time at which a durable event was sent, and its message id.
         self._unconfirmed: deque[tuple[float, str]] = deque(maxlen=MAX_UNCONFIRMED)
         self._has_confirmed = False
 

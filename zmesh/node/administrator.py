@@ -101,7 +101,7 @@ class Administrator:
         *,
         ephemeral: bool = False,
     ) -> str:
-        """See ``AgentNetwork.invite``."""
+        """Create a join string, and warn of roles that look mistaken. ``AgentNetwork.invite`` has the options."""
         check_seconds(valid_s=valid_s or 0.0)
         addresses = self._own_record.addresses()[:MAX_INVITATION_ADDRESSES]
         join_string = self._home.authority().create_invitation(
@@ -148,7 +148,7 @@ class Administrator:
         return await in_thread(sign)
 
     async def apply_policy(self, text: bytes | str, *, is_observed: bool, timeout_s: float) -> PolicyStatus:
-        """See ``AgentNetwork.apply_policy``."""
+        """Sign a policy, announce it, and wait up to ``timeout_s`` until the other nodes have applied it."""
         present = self._registry.names()
 
         def sign() -> PolicyOrder:
@@ -168,11 +168,12 @@ class Administrator:
         return replace(status, reach=reach, warnings=(*warnings, *self._policy.version_warnings()))
 
     def _policy_changed(self) -> None:
+        # The root CA can have missed a policy only when it began a new *term* (see ``zmesh.security.policy.terms``).
         if term_of(self._policy.number):
             self._tasks.spawn(self._carry_over_policy())
 
     async def _carry_over_policy(self) -> None:
-        """See ``Administration.carry_over_policy``."""
+        """Sign this machine's last policy again, if the root CA has missed it."""
         with suppress(KeystoreError, UsageError):  # this machine is not a CA, or is no longer one
             if await in_thread(lambda: self._home.administration().carry_over_policy()):
                 logger.info("signed this machine's last policy again, because the root CA had missed it")
@@ -181,7 +182,7 @@ class Administrator:
     # -- who has a part of the authority -------------------------------------------------------------------------------
 
     def authority_members(self) -> list[AuthorityMember]:
-        """See ``AgentNetwork.authority``."""
+        """List the running nodes that announce a CA key, followed by the other holders that the rulings name."""
         up = {record.node_id: record.authority for record in self._registry.records_up()}
         announced = {name: part for name, part in up.items() if part}
         members = [

@@ -553,11 +553,13 @@ class Node:
             await self._coordination.leave(drain_s)
         if self._state_host is not None:
             await self._state_host.step_down()
+
         await self.durable.drain_and_transfer(drain_s)
         self.durable.stop_delivering()
         # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
+
         # After SIGTERM, a supervisor could kill the process before an outage ends.
         may_be_killed = self.is_supervised or is_terminating()
         # The handlers have stopped, so a worker that lingered would lose work that other workers could do.
@@ -570,6 +572,7 @@ class Node:
         self.policy.leave()
         if not self.config.client:
             await self.inventory.leave()
+
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
             # Only log the count, because it includes zmesh's internal messages. If an agent's message is lost, other
@@ -579,7 +582,8 @@ class Node:
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, even if a part fails. ``leaving`` is the task that asked to leave."""
         try:
-            if failures := await do_all(self._closing_steps(leaving)):
+            failures = await do_all(self._closing_steps(leaving))
+            if failures:
                 self._environment.abort()
                 raise failures[0]
             await self._environment.close()
@@ -595,6 +599,7 @@ class Node:
             logger.debug("a component failed to close after the node failed to start", exc_info=failure)
 
     def _closing_steps(self, leaving: asyncio.Task[Any] | None) -> list[Callable[[], object] | None]:
+        """List what must be closed, in order. None stands for a part that does not exist."""
         error = PeerLost("this node has left the mesh")
         return [
             self._files.close,

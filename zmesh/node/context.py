@@ -75,8 +75,9 @@ class Context(ContextParameter):
         self._network = network
         self._call = call
         self._loop_thread = get_ident()
+        # Progress reports from other threads wait here for the event loop.
         self._reports: deque[tuple[float | None, str]] = deque(maxlen=MAX_WAITING_REPORTS)
-        self._is_reporting = False
+        self._is_report_scheduled = False
 
     @property
     def network(self) -> AgentNetwork:
@@ -180,13 +181,13 @@ class Context(ContextParameter):
         self._reports.append((None if fraction is None else float(fraction), text))
         if self._is_on_loop():
             self._report()
-        elif not self._is_reporting:
-            self._is_reporting = True
+        elif not self._is_report_scheduled:
+            self._is_report_scheduled = True
             self._call.threads.post(self._report)
         return DONE
 
     def _report(self) -> None:
-        self._is_reporting = False
+        self._is_report_scheduled = False
         for _ in range(len(self._reports)):
             self._call.report(*self._reports.popleft())
 

@@ -89,7 +89,7 @@ class Joiner:
             await asyncio.gather(found, refused, return_exceptions=True)
 
     async def other_mesh_at(self, address: str) -> NearbyMesh | None:
-        """See ``AgentNetwork.other_mesh_at``."""
+        """Return the other mesh whose node answers at ``address``, or None if there is no such node."""
         host_and_port = parse_peer_address(address)
         if any(host_and_port == (node.address, node.port) for node in self._registry.nodes(NodeStatus.ACTIVE)):
             return None
@@ -98,7 +98,10 @@ class Joiner:
             async with asyncio.timeout(self._timeout_s):
                 await self._pairing.refused_everywhere([address])
         found = await self._pairing.other_mesh_at([address])
-        return None if found is None else found[1]
+        if found is None:
+            return None
+        _, mesh = found
+        return mesh
 
     async def _wait_for_seed(self) -> None:
         """Wait until another node is in the registry. Raises ``RequestTimeout``."""

@@ -1,4 +1,9 @@
-"""``AgentNetwork``, the public interface to one node of a mesh. It delegates to the node's components."""
+"""``AgentNetwork``, the public interface to one node of a mesh. It delegates to the node's components.
+
+The class is a facade. Joining creates a ``Node`` (``assembly.py``), and most methods only pass their arguments on to
+one of its components. They get the node from ``_joined``, from ``_node_on_loop`` if they must run in its event loop, or
+from ``_synced_node`` if they need to know the other members first.
+"""
 
 from __future__ import annotations
 
@@ -283,7 +288,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         from zmesh.functions.decorator import actor_options_of
         from zmesh.functions.subscribers import serve_subscribers_of_actor
 
-        if (actor := actor_options_of(function)) is not None:
+        actor = actor_options_of(function)
+        if actor is not None:
             if any(option is not None for option in (name, concurrency, agent_id, health)):
                 raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
             host = await functions.serve_actor(function, actor, middleware)
@@ -377,7 +383,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         is_of_gateway = metadata is not None and metadata.get("kind") == "gateway"
         if not is_of_gateway and not is_builtin_echo(agent.agent_id, self._joined.plane.runtime.node_id):
             self._joined.agent_manager.groups.local_members.add_broadcast_listener(agent.agent_id)
-        return self._joined.definitions.note(handler, agent) if handler is not None and capabilities else agent
+        if handler is not None and capabilities:
+            return self._joined.definitions.note(handler, agent)
+        return agent
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
@@ -647,6 +655,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         node = self._node_on_loop
         return await explain(node.plane, node.registry, node.rpc, message_id)
 
+    # -- machines and the certificate authority ------------------------------------------------------------------------
+
     def invite(
         self,
         valid_s: float = 3600.0,
@@ -792,6 +802,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         node = await self._synced_node()
         return await node.propagation.wait(timeout_s)
 
+    # -- the access policy ---------------------------------------------------------------------------------------------
+
     async def apply_policy(self, text: bytes | str, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
 
@@ -901,6 +913,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         capable = self._joined.registry.agents(capability=target) if act is Act.ASK else []
         return target, [agent.agent_id for agent in capable]
 
+    # -- audit logs ----------------------------------------------------------------------------------------------------
+
     async def check_audit_log(self) -> AuditVerdict:
         """Check this machine's audit log for entries that were changed, are missing, or were cut off at the end.
 
@@ -932,12 +946,15 @@ class AgentNetwork(RemoteFactory, Messenger):
         node = await self._synced_node()
         return await node.audit_search.find(query, timeout_s)
 
+    # -- pairing and connectivity --------------------------------------------------------------------------------------
+
     async def join_requests(self) -> AsyncIterator[JoinRequest]:
         """Yield machines on the local network that ask to join. Each shows a code: ``await request.admit("482 913")``.
 
         Machines can only ask while a program iterates here, on a machine that has the root CA key or a delegation.
         Raises ``KeystoreError``, ``NotJoined``.
         """
+        # This call only checks that the machine is a CA, and raises ``KeystoreError`` otherwise.
         self._node_on_loop.home.authority()
         async with aclosing(self._joined.pairing.requests()) as requests:
             async for request in requests:
@@ -976,6 +993,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         return await self._node_on_loop.pairing.ask_to_join(mesh, show)
 
+    # -- incidents -----------------------------------------------------------------------------------------------------
+
     def incidents(self) -> AsyncIterator[Incident]:
         """Yield refusals and faults: the last 1,000 incidents, then new ones until the network is left."""
         if self._node is not None:
@@ -1000,6 +1019,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         ``kind`` is a fixed word with underscores, and ``reason`` says what happened and what to do.
         """
         self._report(Incident(kind=str(kind), reason=reason, source=source, count=1))
+
+    # -- internal ------------------------------------------------------------------------------------------------------
 
     def _is_current(self, node: Node) -> bool:
         return self._node is node

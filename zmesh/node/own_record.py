@@ -52,7 +52,7 @@ class OwnRecord:
         agent_records: Callable[[], tuple[AgentRecord, ...]],
         is_starting: Callable[[int], bool],
     ) -> None:
-        """``agent_records`` returns the agents that are registered on this node now.
+        """Start with ``record``. ``agent_records`` returns the agents that are registered on this node now.
 
         Other nodes are not told of an agent while ``is_starting`` is true for its id.
         """
@@ -76,6 +76,7 @@ class OwnRecord:
             replicas=(),
             busy_limit_s=_busy_limit_s(self._config.hang_timeout_s or inf),
         )
+        # These fields tell peers which features this version of zmesh has.
         record = replace(
             record,
             supports_rulings=True,

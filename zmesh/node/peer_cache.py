@@ -6,7 +6,6 @@ import asyncio
 import logging
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
 from typing import Final
 
 from zmesh.base.backoff import Backoff
@@ -48,9 +47,15 @@ class PeerCache:
     """Stores the addresses of members beside the node's keys, and dials them. Used on the event loop's thread.
 
     Other nodes do not dial a node that has left. Without multicast or a configured address, that node would stay alone
-    when it starts again. So while it is alone, it dials the stored addresses with exponential backoff. While it has
-    peers, it dials one absent member at a time, which heals partitions. The cache needs no protection: a node that
-    answers must present a certificate, as at any address.
+    when it starts again. So one background task does the following:
+
+    - At the start, it may wait until a *seed* has admitted the node. A seed is a node whose address came from the user
+      or from a join string.
+    - While the node is alone, it dials the stored addresses, a few at a time and with exponential backoff.
+    - While the node has peers, it stores their addresses. It also dials one absent member at a time, so that the sides
+      of a partition find each other again.
+
+    The stored addresses need not be trusted: a node that answers must present a certificate, as at any address.
     """
 
     def __init__(
@@ -70,8 +75,9 @@ class PeerCache:
     ) -> None:
         """Create the cache, which does nothing until ``start``.
 
+        - ``dial(addresses, persistent)`` connects to nodes. With ``persistent``, it would retry by itself.
         - ``wakeup`` is set when the members may have changed.
-        - ``has_bootstrap`` means that the user has configured *seed* addresses. If none of them answers, discovery
+        - ``has_bootstrap`` means that the user has configured seed addresses. If none of them answers, discovery
           reports that, so this cache does not.
         - ``dial_local_nodes`` dials the other nodes of this machine, and returns whether there are any.
         - ``is_listed`` means that nodes that start on this machine dial this one, so it need not look for them often.
@@ -86,43 +92,47 @@ class PeerCache:
         self._wakeup = wakeup
         self._is_listed = is_listed
         self._incidents = incidents
-        self._awaited = awaited
+        self._connecting_nodes = awaited
         self._has_met_anybody = has_met_anybody
         self._has_bootstrap = has_bootstrap
-        self._has_reported = has_bootstrap
+        # Being alone is reported at most once.
+        self._may_report_alone = not has_bootstrap
         # The stored addresses that belong to present members, by node.
-        self._members: dict[str, str] = {}
-        self._remembered: tuple[str, ...] = ()
+        self._address_by_member: dict[str, str] = {}
+        self._stored_addresses: tuple[str, ...] = ()
         # This index rotates through the addresses.
         self._next_to_dial = 0
         # Writes are serialized, so that an older one cannot overwrite the latest addresses.
         self._saving = asyncio.Lock()
-        self._running: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Read the stored addresses, and start to dial them."""
         try:
-            self._remembered = self._home.remembered()[:MAX_REMEMBERED]
+            self._stored_addresses = self._home.remembered()[:MAX_REMEMBERED]
         except KeystoreError as error:
             reason = f"the cached peer addresses cannot be read, and will be replaced: {error}"
             self._report(IncidentKind.ADDRESSES_UNREADABLE, reason)
-        self._running = Tasks(self._incidents).supervise("peer cache", self._run)
+        self._task = Tasks(self._incidents).supervise("peer cache", self._run)
 
     async def stop(self) -> None:
         """Stop dialling, and store the present members."""
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
             await self._save()
 
     async def _run(self) -> None:
         # Store the addresses of the join string at once. After a crash, nobody would have that string any more.
-        if not self._remembered and self._home.addresses:
+        if not self._stored_addresses and self._home.addresses:
             await finished(self._save())
-        knows_only_seeds = self._remembered == self._home.addresses
-        if self._has_bootstrap and (len(self._remembered) > DIALLED_AT_ONCE or knows_only_seeds):
+        knows_only_seeds = self._stored_addresses == self._home.addresses
+        knows_many = len(self._stored_addresses) > DIALLED_AT_ONCE
+        if self._has_bootstrap and (knows_many or knows_only_seeds):
             await self._wait_for_seed()
+
         while True:
+            # Let one save interval pass, and search for peers whenever this node is alone meanwhile.
             for _ in range(int(SAVE_INTERVAL_S / SCAN_INTERVAL_S)):
                 if self._registry.is_alone:
                     await self._search_for_peers()
@@ -131,6 +141,7 @@ class PeerCache:
             has_absent = self._dial_absent()
             await finished(self._save())
             if not has_absent and not self._registry.is_alone:
+                # There is nothing to dial or to store until the members change.
                 await self._wakeup.wait()
 
     # -- while this node is alone --------------------------------------------------------------------------------------
@@ -144,44 +155,54 @@ class PeerCache:
         waited_s = 0.0
         while not await self._registry.table.wait_at_most(self._has_peers, SEED_CHECK_S, "no other node appeared"):
             waited_s += SEED_CHECK_S
-            if not self._awaited() or waited_s >= (SEED_ADMISSION_S if self._has_met_anybody() else SEED_ANSWER_S):
+            if not self._connecting_nodes():
+                return
+            limit_s = SEED_ADMISSION_S if self._has_met_anybody() else SEED_ANSWER_S
+            if waited_s >= limit_s:
                 return
 
     async def _search_for_peers(self) -> None:
         """Dial the stored addresses with exponential backoff, until this node has a peer."""
-        wait_s = DIAL_WAIT.first_s
-        waited_s = 0.0
+        backoff_s = DIAL_WAIT.first_s
+        # The time since the search began.
+        elapsed_s = 0.0
         while True:
-            self._dial_some()
-            until_s = waited_s + wait_s
-            # During the wait, keep looking for new nodes on this machine, unless those would dial this node anyway.
-            while waited_s < until_s:
-                is_found_by_others = not self._dial_local_nodes() and self._is_listed
-                slice_s = until_s - waited_s if is_found_by_others else min(wait_s, SCAN_INTERVAL_S)
-                if await self._registry.table.wait_at_most(self._has_peers, slice_s, "no other node appeared"):
+            self._dial_next_batch()
+
+            next_batch_s = elapsed_s + backoff_s
+            while elapsed_s < next_batch_s:
+                has_local_nodes = self._dial_local_nodes()
+                # A listed node need not scan for new nodes on its machine, because those dial it when they start.
+                must_scan = has_local_nodes or not self._is_listed
+                timeout_s = min(backoff_s, SCAN_INTERVAL_S) if must_scan else next_batch_s - elapsed_s
+                if await self._registry.table.wait_at_most(self._has_peers, timeout_s, "no other node appeared"):
                     return
-                waited_s += slice_s
-            wait_s = DIAL_WAIT.longer(wait_s)
-            if waited_s >= REPORT_AFTER_S and self._remembered and not self._has_reported and not self._awaited():
-                self._has_reported = True
-                self._report_alone(waited_s)
+                elapsed_s += timeout_s
+            backoff_s = DIAL_WAIT.longer(backoff_s)
+
+            is_report_due = self._may_report_alone and elapsed_s >= REPORT_AFTER_S
+            if is_report_due and self._stored_addresses and not self._connecting_nodes():
+                self._may_report_alone = False
+                self._report_alone(elapsed_s)
 
     def _has_peers(self) -> bool:
         return not self._registry.is_alone
 
-    def _dial_some(self) -> None:
+    def _dial_next_batch(self) -> None:
         """Dial a few of the addresses, and the next ones in the next call."""
-        count = len(self._remembered)
+        count = len(self._stored_addresses)
         if not count:
             self._next_to_dial = 0
             return
-        chosen = [self._remembered[(self._next_to_dial + n) % count] for n in range(min(count, DIALLED_AT_ONCE))]
+        positions = range(self._next_to_dial, self._next_to_dial + min(count, DIALLED_AT_ONCE))
+        chosen = [self._stored_addresses[position % count] for position in positions]
         self._next_to_dial = (self._next_to_dial + len(chosen)) % count
         logger.debug("trying cached peer addresses: %s", ", ".join(chosen))
         self._dial([parse_peer_address(address) for address in chosen], False)
 
     def _report_alone(self, waited_s: float) -> None:
-        addresses = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
+        count = len(self._stored_addresses)
+        addresses = f"{count} addresses" if count > 1 else f"{count} address"
         reason = (
             f"no peers found within {waited_s:g} s, not even at the {addresses} where they were last seen: start "
             "another node, or pass the address of a running one with --bootstrap tcp://HOST:PORT; still searching"
@@ -197,26 +218,28 @@ class PeerCache:
 
         Without this, the sides of a partition would stop searching for each other after ``forget_after_s``.
         """
-        absent = self._absent_among(self._members)
-        # Another member may have such an address by now. Checking all members is costly, so do it only in this case.
-        if absent:
-            absent = self._absent_among(self._registry.names())
-        if absent:
-            self._next_to_dial += 1
-            self._dial([parse_peer_address(absent[self._next_to_dial % len(absent)])], False)
-        return bool(absent)
+        # Checking all members is costly, so first check only those to which the stored addresses belonged.
+        if not self._absent_among(self._address_by_member):
+            return False
+        absent = self._absent_among(self._registry.names())
+        if not absent:
+            return False
+        self._next_to_dial += 1
+        address = absent[self._next_to_dial % len(absent)]
+        self._dial([parse_peer_address(address)], False)
+        return True
 
     def _absent_among(self, names: Iterable[str]) -> list[str]:
         """The remembered addresses that belong to none of these nodes."""
         present = set(map(self._registry.address_of, names))
-        return [address for address in self._remembered if address not in present]
+        return [address for address in self._stored_addresses if address not in present]
 
     async def _save(self) -> None:
         async with self._saving:
             current = self._addresses_to_store()
-            if current == self._remembered:
+            if current == self._stored_addresses:
                 return
-            self._remembered = current
+            self._stored_addresses = current
             try:
                 await self._home.remember(current)
             except KeystoreError as error:
@@ -228,20 +251,35 @@ class PeerCache:
         Present members come first, beginning with those that are stored already. Any room that is left goes to the
         stored addresses of absent members.
         """
-        address_of = self._registry.table.direct_address_of
-        kept = {name: address for name in self._members if (address := address_of(name))}
-        if len(kept) < MAX_REMEMBERED:
-            names = self._registry.names()
-            # Each node starts at another position, so that not all nodes store the same members.
-            first = zlib.crc32(self._node_id.encode()) % len(names)
+        members: dict[str, str] = {}
+        for name in self._address_by_member:
+            address = self._registry.table.direct_address_of(name)
+            if address:
+                members[name] = address
+        if len(members) < MAX_REMEMBERED:
+            self._add_further_members(members)
+        self._address_by_member = members
+
+        distinct = tuple(dict.fromkeys((*members.values(), *self._stored_addresses)))
+        if not distinct:
+            # Without any other address, store those of the join string.
+            return self._home.addresses
+        return distinct[:MAX_REMEMBERED]
+
+    def _add_further_members(self, members: dict[str, str]) -> None:
+        """Add the addresses of present members to ``members``, until it has ``MAX_REMEMBERED`` entries."""
+        names = self._registry.names()
+        # Each node starts at another position, so that not all nodes store the same members.
+        first = zlib.crc32(self._node_id.encode()) % len(names)
+        for name in (*names[first:], *names[:first]):
             # The addresses of ephemeral machines would soon be useless, and displace those of machines that are off.
-            staying = (name for name in (*names[first:], *names[:first]) if not self._is_ephemeral(name))
-            more = ((name, address_of(name)) for name in staying if name not in kept)
-            found = ((name, address) for name, address in more if address and _can_be_dialled(address))
-            kept.update(islice(found, MAX_REMEMBERED - len(kept)))
-        self._members = kept
-        known = tuple(dict.fromkeys((*kept.values(), *self._remembered)))[:MAX_REMEMBERED]
-        return known or self._home.addresses
+            if self._is_ephemeral(name) or name in members:
+                continue
+            address = self._registry.table.direct_address_of(name)
+            if address and _can_be_dialled(address):
+                members[name] = address
+                if len(members) >= MAX_REMEMBERED:
+                    return
 
     def _is_ephemeral(self, node_id: str) -> bool:
         return is_ephemeral(self._registry.certificate_of(node_id))

@@ -168,7 +168,7 @@ def test_a_rival_has_its_own_route_until_the_name_is_decided(looking: Looking) -
     looking.routes.met(rival, ControlAddress("127.0.0.2", 7651, b"key"))
     hosts = [route.host for name in ("b", looking.routes.key_of(rival)) if (route := looking.links.route_of(name))]
     assert hosts == ["127.0.0.1", "127.0.0.2"]
-    looking.routes.settled("b")
+    looking.routes.forget_rivals("b")
     assert looking.links.route_of(looking.routes.key_of(rival)) is None
     assert looking.links.route_of("b") is not None
 

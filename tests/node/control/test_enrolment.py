@@ -31,14 +31,14 @@ from tests.transport.ends import StoppedClock, until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.errors import InvitationError
-from zmesh.node.control import handshake
 from zmesh.node.control.connections import Resolver
-from zmesh.node.control.handshake import enrol, renew
+from zmesh.node.control.handshake import enrolment
+from zmesh.node.control.handshake.enrolment import enrol, renew
 from zmesh.node.environment import CertificateIssuer
 from zmesh.node.real_environment import INVALID_INTERVAL_S, CertificateRenewal
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
-from zmesh.security.keystore import StoredNode
+from zmesh.security.node_identities import StoredNode
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -102,8 +102,8 @@ def test_an_invitation_admits_one_machine(mesh: Mesh, founder: Node) -> None:
 def let_time_run_out_at_the_first_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: list[bytes] = []
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + len(answers) * PATIENCE_S)
-    monkeypatch.setattr(handshake, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
-    monkeypatch.setattr(handshake, "time", clock)
+    monkeypatch.setattr(enrolment, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
+    monkeypatch.setattr(enrolment, "time", clock)
 
 
 def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_does(
@@ -155,7 +155,7 @@ def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
 
 
 def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handshake, "PROBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(enrolment, "PROBE_TIMEOUT_S", PATIENCE_S)
     other = Mesh(tmp_path / "other", "other")
     with Node(other.identity("x"), authority=other.authority) as stranger:
         with pytest.raises(InvitationError, match="not a node of this mesh"):

@@ -22,7 +22,7 @@ from tests.tools.programs import run_here
 from zmesh.base.model import now_ms
 from zmesh.errors import InvitationError, JournalError, KeystoreError, UsageError
 from zmesh.messaging.durable.tables import OutboxTable
-from zmesh.node.control.handshake import enrol
+from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.files.restore import restore_machine
 from zmesh.security import Keystore, Tokens

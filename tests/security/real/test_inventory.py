@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.security.real.test_revoked import Machines, machines, sees
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh.node.control.handshake import enrol
+from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.security import Keystore, NodeKeys, Outcome, parse_join_string
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ import zmesh
 from perf.harness.servers import node_port
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Program
-from zmesh.node.control.handshake import enrol
+from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.network import node_of as node_of_network
 from zmesh.security import Keystore, parse_join_string
 from zmesh.security.crypto.keys import IdentityFile, curve_public_of, load

@@ -21,6 +21,7 @@ from zmesh.errors import ConfigurationError
 # A node listens on four consecutive ports: for handshakes, the control plane, data and publishing.
 DEFAULT_PORT = 7650
 PORTS_PER_NODE = 4
+# A node's first port can be at most this, so that its other ports exist too.
 MAX_PORT = 65_535 - (PORTS_PER_NODE - 1)
 MAX_NAME_LENGTH = 253
 
@@ -55,7 +56,8 @@ class TlsFiles:
 
     def named(self) -> dict[str, Path]:
         """Return a dict of the fields that are not None."""
-        return {option: path for option in _TLS_OPTIONS if (path := getattr(self, option)) is not None}
+        paths = {option: getattr(self, option) for option in _TLS_OPTIONS}
+        return {option: path for option, path in paths.items() if path is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,12 +115,12 @@ def _split(address: str) -> tuple[str, str | None]:
     """Split a node's address into its validated host and the text of its port, if it has one."""
     if not isinstance(address, str):
         raise ConfigurationError(f"an address must be a string, such as {_EXAMPLES}, not {address!r:.80}")
-    scheme, _, rest = address.strip().rpartition("://")
+    scheme, _, location = address.strip().rpartition("://")
     if scheme.lower() not in ("", "tcp"):
         raise ConfigurationError(f"address {address!r}: only tcp:// is supported, as in {_EXAMPLES}")
-    match = _HOST_AND_PORT.fullmatch(rest.removesuffix("/"))
+    match = _HOST_AND_PORT.fullmatch(location.removesuffix("/"))
     if match is None:
-        raise ConfigurationError(f"address {address!r} is not {_suggested_form(rest)}")
+        raise ConfigurationError(f"address {address!r} is not {_suggested_form(location)}")
     host, port = match.groups()
     if not scheme and port is None and not _looks_like_host(host):
         raise ConfigurationError(f"address {address!r} is not {_suggested_form(host)}")
@@ -143,11 +145,11 @@ def parse_http_address(address: str) -> tuple[str, int, bool]:
 
     Raises ``ConfigurationError``.
     """
-    scheme, _, rest = address.strip().removesuffix("/").rpartition("://")
+    scheme, _, location = address.strip().removesuffix("/").rpartition("://")
     scheme = scheme.lower()
-    if rest.isdecimal():
-        rest = f"127.0.0.1:{rest}"
-    match = _HOST_AND_PORT.fullmatch(rest)
+    if location.isdecimal():
+        location = f"127.0.0.1:{location}"
+    match = _HOST_AND_PORT.fullmatch(location)
     if scheme not in ("", "http", "https") or match is None or match["port"] is None or int(match["port"]) > LAST_PORT:
         raise ConfigurationError(f"address {address!r} must be HOST:PORT or https://HOST:PORT, as in 127.0.0.1:8080")
     host = match["host"].strip("[]")
@@ -270,7 +272,8 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
     _, _, interface = host.partition("%")
     is_ipv6_without_port = _is_ipv6(host) and ":" not in interface
     if not is_ipv6_without_port:
-        if (match := _HOST_AND_PORT.fullmatch(host)) is None:
+        match = _HOST_AND_PORT.fullmatch(host)
+        if match is None:
             raise ConfigurationError(f"address {text!r} is not {_advertised_form(host)}")
         host = match["host"]
         if match["port"] is not None:
@@ -287,9 +290,11 @@ def _advertised_form(text: str) -> str:
     host, _, port = text.rpartition(":")
     if _is_ipv6(host) and port.isdigit():
         return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
-    if ports := re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text):
+    port_range = re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text)
+    if port_range:
+        host, port = port_range.groups()
         return (
-            f"HOST:PORT: give only the first external port, as in {ports[1]}:{ports[2]}; the node uses the ports that "
+            f"HOST:PORT: give only the first external port, as in {host}:{port}; the node uses the ports that "
             "follow it too"
         )
     return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"

@@ -184,6 +184,13 @@ class NetworkConfig:
     """
 
     def __post_init__(self) -> None:
+        self._resolve_fields()
+        self._check_sizes()
+        check_timings(self.effective_timings)
+        self._check_extras()
+
+    def _resolve_fields(self) -> None:
+        """Fill in the omitted fields from the environment, the settings file or the defaults, and convert all."""
         omitted = [member.name for member in fields(self) if isinstance(getattr(self, member.name), _Default)]
         external_values = chosen_elsewhere([SETTINGS_BY_FIELD[name] for name in omitted])
         found = frozenset(name for name in omitted if SETTINGS_BY_FIELD[name].key in external_values)
@@ -199,8 +206,9 @@ class NetworkConfig:
             if member.name in omitted:
                 value = external_values.get(SETTINGS_BY_FIELD[member.name].key, default)
             object.__setattr__(self, member.name, _value_of_field(member.name, value, default))
-        self._check_sizes()
-        check_timings(self.effective_timings)
+
+    def _check_extras(self) -> None:
+        """Raise ``ConfigurationError`` if a setting needs an optional package that is not installed."""
         if self.strong is not None and importlib.util.find_spec("aiohttp") is None:
             raise ConfigurationError(f"strong: etcd support needs aiohttp; {install_advice('etcd')}")
         for address in self.discover:
@@ -276,12 +284,14 @@ def _unpickle(config: NetworkConfig, state: list[object]) -> None:
 
     ``state`` has values but no field names. Its length identifies the release, and therefore the fields.
     """
+    # Fields that the pickle lacks keep their defaults, unwrapped from ``_Default``.
     values = {member.name: getattr(member.default, "value", member.default) for member in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
     version_0_5 = [name for name in values if name not in ("hang_timeout_s", "store_limit_bytes")]
     layouts = {len(names): names for names in (*released, version_0_5, list(values))}
     names = layouts[len(state)]
-    for name, value in (values | dict(zip(names, state, strict=True))).items():
+    values.update(zip(names, state, strict=True))
+    for name, value in values.items():
         object.__setattr__(config, name, value)
 
 

@@ -71,6 +71,7 @@ class Setting(Struct, frozen=True):
     # This regular expression splits a list that is given as one string.
     separator: str = ","
     # This validates and normalizes a string value, or each item of a list value. It may raise ``ConfigurationError``.
+    # By default, any string is accepted.
     parse: Callable[[str], str] = str
 
     @property
@@ -153,12 +154,14 @@ def positive(value: Any) -> float:
 
 def count(value: Any) -> int:
     """Convert a number or string to a whole number above zero. Raises ``ValueError`` or ``TypeError``."""
-    if (number := _size(value)) == 0:
+    number = _size(value)
+    if number == 0:
         raise ValueError(value)
     return number
 
 
 def _size(value: Any) -> int:
+    """Convert a number or a string of digits to a whole number of at least 0. Booleans and fractions are refused."""
     if isinstance(value, str) and not (value.isascii() and value.isdigit() and len(value) <= MAX_DIGITS):
         raise ValueError(value)
     number = int(value)
@@ -467,7 +470,7 @@ _PROGRAM_ONLY = (
 )
 # The keys are the field names of ``NetworkConfig``. Only ``node_id`` differs from the key of its setting.
 SETTINGS_BY_FIELD = {
-    {"name": "node_id"}.get(setting.key, setting.key): setting for setting in (*ALL_SETTINGS, *_PROGRAM_ONLY)
+    ("node_id" if setting.key == "name" else setting.key): setting for setting in (*ALL_SETTINGS, *_PROGRAM_ONLY)
 }
 
 
@@ -487,16 +490,18 @@ def chosen_elsewhere(
     wanted = {setting.key: setting for setting in settings}
     if _TLS.key in wanted:
         wanted[_TRANSPORT.key] = _TRANSPORT
-    in_variables = {
-        key: setting.read(text, setting.variable)
-        for key, setting in (wanted | {_FILE.key: _FILE}).items()
+
+    in_variables: dict[str, Value] = {}
+    for key, setting in (wanted | {_FILE.key: _FILE}).items():
         # Treat a blank variable as unset, because some service managers cannot unset a variable. ``strip`` also
         # removes the "\r" that an environment file with Windows line endings leaves in the value.
-        if (text := environment.get(setting.variable, "").strip())
-    }
+        text = environment.get(setting.variable, "").strip()
+        if text:
+            in_variables[key] = setting.read(text, setting.variable)
     in_flags = {key: setting.read(flags[key], setting.flag) for key, setting in wanted.items() if key in flags}
     chosen = _transport_as_tls(in_variables, f"{_TRANSPORT.variable} and {_TLS.variable}")
     chosen |= _transport_as_tls(in_flags, "--transport and --tls or --no-tls")
+
     path = chosen.pop(_FILE.key, None)
     if path is None or not wanted:
         return chosen

@@ -149,8 +149,11 @@ class AttachedMessages:
     async def _ask(self, op: Op, payload: bytes, **arguments: Any) -> bytes:
         """Validate a message, and send it to the node as one request. Four arguments become the request's options."""
         check_encoding(arguments["encoding"])
-        popped = {name: arguments.pop(name, None) for name in ("to", "timeout_s", "priority", "idempotent")}
-        given = {name: value for name, value in popped.items() if value is not None}
+        given: dict[str, Any] = {}
+        for name in ("to", "timeout_s", "priority", "idempotent"):
+            value = arguments.pop(name, None)
+            if value is not None:
+                given[name] = value
         check_seconds(timeout_s=given.get("timeout_s"))
         check_hedge(given.get("idempotent", False), None)
         options = plain_options(given)

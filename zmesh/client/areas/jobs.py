@@ -44,6 +44,7 @@ class AttachedJob:
             )
         except HandlerFailed as failure:
             error = own_error(failure, self._raises)
+        # Raising outside the ``except`` block keeps ``failure`` from being chained to the error.
         raise error
 
     async def status(self) -> JobStatus:

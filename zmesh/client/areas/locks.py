@@ -2,6 +2,9 @@
 
 The client opens a streaming request, on which the node reports the grant and then each renewal of the lock's lease. The
 request stays open while the lock is held, so the lock ends with the client's connection.
+
+A *lease* is a time limit that must be renewed for the lock to stay held. A *fence* identifies one acquisition of the
+lock, and its revision is the fencing token.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class AttachedLock:
         self._sender = sender
         self._settings = settings
         self._name = settings.prefix.split("/")[1]
+        # If the lock was lost because its renewal was refused, this is the reason.
         self._denial = ""
         self._in_use = threading.Lock()
         self._lease: _Lease | None = None
@@ -77,10 +81,15 @@ class AttachedLock:
 
     @property
     def held_until(self) -> float:
+        """The time at which the lease ends, by ``clock``, or 0 if this process does not hold the lock."""
         lease = self._lease
-        if lease is not None and lease.is_resuming and self.clock() >= lease.ends_at:
+        if lease is None:
+            return 0.0
+        if lease.is_resuming and self.clock() >= lease.ends_at:
             lease.is_lost = True  # ``_follow`` cannot notice this while it waits for a node.
-        return 0.0 if lease is None or lease.is_lost or lease.pid != os.getpid() else lease.ends_at
+        if lease.is_lost or lease.pid != os.getpid():
+            return 0.0
+        return lease.ends_at
 
     @property
     def is_lost(self) -> bool:
@@ -120,8 +129,12 @@ class AttachedLock:
 
     async def _wait_for_grant(self, stream: ReplyStream) -> tuple[Fence, float]:
         timeout_s = self._settings.timeout_s
+        wait_s = None
+        if timeout_s is not None:
+            # Even with a timeout of 0, the node needs time for one attempt.
+            wait_s = (timeout_s or FIRST_VALUE_S) + LATE_S
         try:
-            item = await stream.receive(None if timeout_s is None else (timeout_s or FIRST_VALUE_S) + LATE_S)
+            item = await stream.receive(wait_s)
         except TimeoutError:
             raise RequestTimeout(f"the lock {self._name!r} was not acquired within {timeout_s:g} s") from None
         if item is None:
@@ -132,7 +145,10 @@ class AttachedLock:
         """Read the renewals until the lock is released or lost."""
         try:
             try:
-                while await self._read_renewals(stream, lease) and self._lease is lease:
+                while True:
+                    can_resume = await self._read_renewals(stream, lease)
+                    if not can_resume or self._lease is not lease:
+                        break
                     lease.is_resuming = True
                     await stream.aclose()
                     stream = self._resume(lease)
@@ -146,7 +162,7 @@ class AttachedLock:
             await stream.aclose()
 
     async def _read_renewals(self, stream: ReplyStream, lease: _Lease) -> bool:
-        """Returns True if the node has stopped renewing a lease that is still valid."""
+        """Extend the lease with each report. Returns True if the reports end while the lease is still valid."""
         while not lease.is_lost:
             # A renewal that has already arrived counts, even if this process was too busy to read it.
             has_expired = self.clock() >= lease.ends_at
@@ -209,6 +225,7 @@ class _Lease(Struct):
     ends_at: float
     pid: int
     is_lost: bool = False
+    # The node has stopped, and the next node has not confirmed a renewal yet.
     is_resuming: bool = False
 
 
@@ -230,6 +247,7 @@ def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[obj
 
 
 def _start_task(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:
+    """Like ``_start_thread``, but run ``work`` as an asyncio task."""
     import asyncio  # A blocking client must not import it.
 
     task = asyncio.create_task(work)

@@ -53,13 +53,17 @@ def differences(before: RegistrySnapshot, after: RegistrySnapshot) -> Iterator[R
     new_agents = _agents_by_node(after)
     for node in after.nodes:
         old = old_nodes.pop(node.node_id, None)
-        if kind := _change_of(old, node):
+        kind = _change_of(old, node)
+        if kind:
             yield RegistryEvent(kind=kind, node=node)
         yield from _agent_events(node, old_agents[node.node_id], new_agents[node.node_id])
         # ``absence`` is the kind of event for a node that is silent or gone. It is yielded only if it is news.
         absence = absence_of(node)
-        if absence and (old is None or old.incarnation != node.incarnation or absence_of(old) is not absence):
+        was_reported = old is not None and old.incarnation == node.incarnation and absence_of(old) is absence
+        if absence and not was_reported:
             yield RegistryEvent(kind=absence, node=node)
+
+    # The nodes that are left over are missing from the new snapshot.
     for old in old_nodes.values():
         gone = replace(old, status=NodeStatus.DISCONNECTED, agents=(), is_self=False)
         if old.status is not NodeStatus.DISCONNECTED:
@@ -85,6 +89,7 @@ def _change_of(old: NodeInfo | None, node: NodeInfo) -> RegistryEventKind | None
         return None
     if absence_of(old):
         return RegistryEventKind.NODE_RECOVERED
+    # Compare all fields, except those that change routinely or have events of their own.
     if replace(old, last_heartbeat=node.last_heartbeat, connection=node.connection, agents=node.agents) != node:
         return RegistryEventKind.NODE_CHANGED
     return None

@@ -61,7 +61,8 @@ class AttachedState:
             given.state_id,
             timeout_s,
             state=given,
-            seen=seen and [replace(each, data=b"") for each in seen],
+            # The node needs only the versions of the values that were seen, and not their data.
+            seen=seen and [replace(version, data=b"") for version in seen],
             ttl_s=ttl_s,
             readers=readers,
             consistency=given.consistency_level,
@@ -152,6 +153,7 @@ class AttachedStrongKeys:
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
         if fence in lost_fences:
             raise LockLost(FENCE_FAILED)
+        # The request is named after the first key that the transaction acts on.
         key = getattr(txn.then[0], "key", "") if txn.then else ""
         request = state_request(Op.STRONG_COMMIT, key, timeout_s, data=encode_command(txn), fence=fence, ttl_s=ttl_s)
         return decode(await self._sender.perform(request), type=TxnDone)
@@ -193,7 +195,8 @@ async def _watch(sender: RequestSender, request: Request, limit: WatchTimeout) -
             except MinorityPartition:
                 if not has_begun:
                     raise
-                wait_s = None if wait_s is None else max(0, began + wait_s - time.monotonic())
+                if wait_s is not None:
+                    wait_s = max(0, began + wait_s - time.monotonic())
                 request.arguments = {"is_retry": True}
                 stream = sender.open(request)
                 continue

@@ -36,7 +36,8 @@ class ReattachingStream:
         self._try_attach = try_attach
         self._bursts = bursts
         self._stream = open_stream(request)
-        self._next_look = inf
+        # This stays ``inf`` until a batch shows that the subscription runs on the client's own node.
+        self._try_attach_at = inf
         self._is_closed = False
         self.clock = self._stream.clock
 
@@ -47,26 +48,26 @@ class ReattachingStream:
         while True:
             now = self.clock()
             # Wake up at the caller's deadline, or when it is time to look for the machine's node, whichever is first.
-            until = min(deadline, max(self._next_look, now + IDLE_S))
+            until = min(deadline, max(self._try_attach_at, now + IDLE_S))
             try:
                 batch = await self._stream.receive(None if until == inf else max(0.0, until - now))
             except TimeoutError:
-                if until >= self._next_look:
+                if until >= self._try_attach_at:
                     await self._move_if_possible()
                 if until == deadline:
                     raise
             else:
                 if batch is not None and batch.is_on_own_node:
-                    self._next_look = self.clock() + LOOK_INTERVAL_S
+                    self._try_attach_at = self.clock() + LOOK_INTERVAL_S
                 return batch
 
     async def _move_if_possible(self) -> None:
         if not await self._try_attach(self._request):
-            self._next_look = self.clock() + LOOK_INTERVAL_S
+            self._try_attach_at = self.clock() + LOOK_INTERVAL_S
             return
         previous = self._stream
         self._stream = self._open_stream(self._request)
-        self._next_look = inf
+        self._try_attach_at = inf
         await previous.aclose()
         # Another thread or task may have closed the subscription meanwhile.
         if self._is_closed:

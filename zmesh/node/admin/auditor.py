@@ -104,14 +104,14 @@ class Auditor:
         *,
         is_client: bool,
     ) -> None:
-        """``counted`` returns how often each kind of incident has happened on the control plane.
+        """Create the auditor. ``counted`` returns how often each kind of incident has happened on the control plane.
 
         A client writes nothing, since ``zmesh`` itself logs its commands.
         """
         self._runtime = plane.runtime
         self._registry = registry
         self._home = home
-        self._counted = counted
+        self._control_plane_counts = counted
         files = home.audit if not is_client else None
         self._log = AuditLog(files, self._on_write_error) if files is not None else None
         self._rulings = home.open_rulings() if files is not None else None
@@ -120,7 +120,7 @@ class Auditor:
         # How many incidents of each kind the entries cover.
         self._logged_incidents: Counter[str] = Counter()
         # The result of ``counted`` at the last summary.
-        self._counts: Mapping[str, int] = {}
+        self._counts_at_last_summary: Mapping[str, int] = {}
         # How many of the policy's refusals the entries cover, by the ``node``, ``what`` and ``observed`` of a
         # ``Refusal``.
         self._logged_refusals: Counter[tuple[str, str, str]] = Counter()
@@ -131,9 +131,9 @@ class Auditor:
         self._checkpoint_at: float | None = None
         self._checkpointed_at = -CHECKPOINT_S
         self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
-        self._recorded_at = 0.0
+        self._last_entry_at = 0.0
         # When the whole log is verified next.
-        self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+        self._verify_at = self._runtime.clock() + FIRST_CHECKPOINT_S
         # The id of the log, while it is reported as corrupt.
         self._damaged_log: str | None = None
         # The time of the first entry that no other node has countersigned.
@@ -162,12 +162,14 @@ class Auditor:
         """Write an entry. ``more`` are further fields of ``AuditEntry``."""
         if self._log is None:
             return
-        if self._checkpoint_at is None and not event.startswith("log."):
+        # Entries about the log itself need no checkpoint. Otherwise each checkpoint would cause the next one.
+        needs_checkpoint = not event.startswith("log.")
+        if needs_checkpoint and self._checkpoint_at is None:
             self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
-        if not event.startswith("log."):
-            self._recorded_at = self._runtime.clock()
+        if needs_checkpoint:
+            self._last_entry_at = self._runtime.clock()
             if self._unsigned_since is None:
-                self._unsigned_since = self._recorded_at
+                self._unsigned_since = self._last_entry_at
         more.setdefault("key", self._registry.table.fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.record(
@@ -191,14 +193,22 @@ class Auditor:
             reason = notice.reason
             self.record(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
         elif isinstance(notice, PolicyNotice):
-            order = notice.order
-            texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
-            detail = "; in addition, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
-            detail = detail or f"allows everything; {_digest_of(b'')}"
-            who = notice.delegate or order.by
-            key = f"the delegated CA key of {who}" if notice.delegate else "the root CA key"
-            target = f"policy {order.number}"
-            self.record(AuditEvent.POLICY_APPLIED, who, target, outcome="allowed", rule=key, detail=detail)
+            self._record_policy(notice)
+
+    def _record_policy(self, notice: PolicyNotice) -> None:
+        order = notice.order
+        enforced, observed = texts_of(order)
+        parts = []
+        if enforced:
+            parts.append(f"is in force; {_digest_of(enforced)}")
+        if observed:
+            parts.append(f"is observed; {_digest_of(observed)}")
+        detail = "; in addition, another ".join(parts) or f"allows everything; {_digest_of(b'')}"
+
+        who = notice.delegate or order.by
+        key = f"the delegated CA key of {who}" if notice.delegate else "the root CA key"
+        target = f"policy {order.number}"
+        self.record(AuditEvent.POLICY_APPLIED, who, target, outcome="allowed", rule=key, detail=detail)
 
     def _record_member_event(self, notice: PeerNotice) -> None:
         kind = notice.event.kind
@@ -252,6 +262,7 @@ class Auditor:
     # -- counters and rulings ------------------------------------------------------------------------------------------
 
     def _tick(self, now: float) -> float:
+        """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again."""
         if now < self._summary_at:
             return self._summary_at
         idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
@@ -264,8 +275,8 @@ class Auditor:
             self._runtime.tasks.spawn(self._record_new_rulings())
             if self._has_alarm:
                 self._runtime.tasks.spawn(self._end_alarm_if_reset())
-        if now >= self._check_at:
-            self._check_at = now + CHECK_S
+        if now >= self._verify_at:
+            self._verify_at = now + CHECK_S
             self._runtime.tasks.spawn(self._check_for_damage())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at = None
@@ -275,14 +286,14 @@ class Auditor:
 
     def refused_connections(self) -> int:
         """Count the connections that this node has refused, on both planes."""
-        counts = (*self._counted().items(), *self._runtime.incidents.counts().items())
+        counts = (*self._control_plane_counts().items(), *self._runtime.incidents.counts().items())
         return sum(count for kind, count in counts if _is_refused_connection(kind))
 
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""
         # Use the counts of the last summary, since the notice of an incident that was just counted may not be here yet.
-        counts = self._counts
-        self._counts = self._counted()
+        counts = self._counts_at_last_summary
+        self._counts_at_last_summary = self._control_plane_counts()
         for kind, total in counts.items():
             unlogged = total - self._logged_incidents[kind]
             if unlogged > 0 and _is_refused_connection(kind):
@@ -316,11 +327,12 @@ class Auditor:
     def _summarize_impostors(self) -> None:
         """Write entries for nodes that have tried to send as another node's agent since the last summary."""
         for (name, agent_id), total in self._runtime.access.impostors.items():
-            if more := total - self._logged_impostors[name, agent_id]:
+            unlogged = total - self._logged_impostors[name, agent_id]
+            if unlogged:
                 self._logged_impostors[name, agent_id] = total
                 rule = "an agent belongs to one node, and no other node may send as that agent"
                 target = f"speak for agent {agent_id}"
-                self.record(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
+                self.record(AuditEvent.REQUEST_REFUSED, name, target, count=unlogged, outcome="refused", rule=rule)
 
     def _summarize_frontend_refusals(self, *, is_last: bool = False) -> None:
         for (who, what, rule, frontend), count in self.refusals.take(self._runtime.clock(), is_last=is_last):
@@ -366,9 +378,11 @@ class Auditor:
         )
 
     def _record_amendment(self, ruling: Ruling) -> None:
+        """Write the entry for a ruling that forgets a machine, changes its roles, or withdraws an invitation."""
         amendment = amendment_in(ruling)
         rule = f"ruling {ruling.number}"
-        if (release := release_in(ruling)) is not None:
+        release = release_in(ruling)
+        if release is not None:
             detail = "another machine has its name now" if release.successor else ""
             event = AuditEvent.MEMBER_FORGOTTEN
             self.record(event, ruling.by, release.name, outcome="allowed", rule=rule, detail=detail)
@@ -411,7 +425,7 @@ class Auditor:
 
     @property
     def unsigned_s(self) -> int:
-        """See ``Statistics.audit_unsigned_s``."""
+        """The age of the oldest entry that no other node has countersigned, or 0 if there is none."""
         return 0 if self._unsigned_since is None else int(self._runtime.clock() - self._unsigned_since)
 
     @property
@@ -431,7 +445,10 @@ class Auditor:
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
 
     async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
-        """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
+        """Verify this machine's log, and raise the alarm if it is damaged.
+
+        The nodes in ``among`` are asked for their checkpoints, by default all nodes.
+        """
         files = self._files
         identity = self._home.identity
         log = await in_thread(files.log_id)
@@ -475,7 +492,7 @@ class Auditor:
     def _end_alarm(self) -> None:
         self._damaged_log = None
         self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
-        self._check_at = self._checkpoint_at = self._runtime.clock()
+        self._verify_at = self._checkpoint_at = self._runtime.clock()
 
     async def _reset_log(self, signed: SignedLogReset) -> None:
         problem = (await self.check()).problem
@@ -487,21 +504,23 @@ class Auditor:
         self._end_alarm()
 
     async def accept(self, reason: str, machine: str | None, timeout_s: float) -> Reach:
-        """See ``AgentNetwork.accept_audit_log``."""
+        """Reset the damaged log of ``machine``, or of this machine for None. Returns which nodes have accepted that."""
         identity = self._home.identity
         reason = check_reason(reason)
         others = self.witness.others()
         machine = machine_of(identity.node_id if machine is None else machine)
         self._runtime.access.check(Act.ADMINISTER)
         if machine == machine_of(identity.node_id):
-            ended = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
-            ended += await self.witness.own_logs_of(machine)
+            ended_logs = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
+            ended_logs += await self.witness.own_logs_of(machine)
             checkpoints, _ = await self._witnessed_checkpoints()
-            ended += [checkpoint.log for checkpoint in checkpoints]
-            signed = sign_log_reset(identity, machine, ended, reason, self._runtime.wall_ms())
+            ended_logs += [checkpoint.log for checkpoint in checkpoints]
+            signed = sign_log_reset(identity, machine, ended_logs, reason, self._runtime.wall_ms())
             await self._reset_log(signed)
         else:
             signed = await self._order_reset(machine, reason, timeout_s)
+
+        # Have all witnesses forget their checkpoints of the logs that have ended.
         await self.witness.accept(signed)
         answers = await query_each(
             lambda name: self.witness.send_reset(name, signed),
@@ -510,7 +529,7 @@ class Auditor:
             lambda name: Unreached(name, "not_asked", NOT_ASKED),
         )
         away = [node for node in self._registry.nodes(NodeStatus.DISCONNECTED) if not (node.is_client or node.has_left)]
-        later = [
+        offline = [
             Unreached(
                 node.node_id,
                 "off",
@@ -519,19 +538,20 @@ class Auditor:
             for node in away
         ]
         accepted = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
-        return Reach(accepted, (*filter(None, answers), *later))
+        return Reach(accepted, (*filter(None, answers), *offline))
 
     async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         """Sign a reset of another machine's log, and have a node of that machine carry it out."""
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node is running on a machine named {machine!r:.80}: start one (see 'zmesh members')")
-        ended = await self.witness.own_logs_of(machine)
+        ended_logs = await self.witness.own_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
             checkpoints, _ = await self.witness.remembered(name)
-            ended += [checkpoint.log for checkpoint in checkpoints]
-        signed = sign_log_reset(self._home.identity, machine, ended, reason, self._runtime.wall_ms())
-        if refusal := await self.witness.send_reset(nodes[0], signed, timeout_s):
+            ended_logs += [checkpoint.log for checkpoint in checkpoints]
+        signed = sign_log_reset(self._home.identity, machine, ended_logs, reason, self._runtime.wall_ms())
+        refusal = await self.witness.send_reset(nodes[0], signed, timeout_s)
+        if refusal:
             why = refusal.detail
             if refusal.cause == "earlier_version":
                 why = "it runs an older version of zmesh: upgrade it"
@@ -559,7 +579,7 @@ class Auditor:
         count = await self.witness.have_countersigned(end)
         if count:
             # Entries that were written while the witnesses were being asked are not covered by their signatures.
-            self._unsigned_since = asked_at if self._recorded_at > asked_at else None
+            self._unsigned_since = asked_at if self._last_entry_at > asked_at else None
         if self._damaged_log is None and self._has_alarm:
             self._damaged_log = end.log
         return count

@@ -42,10 +42,11 @@ async def check_dialling(
     others = [record for record in members if record.machine != own.machine and not record.client]
     relays = [via.relay for via in own.via]
     supporting = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
-    of_machine: dict[str, str] = {}
-    for record in sorted(supporting, key=lambda each: (each.node_id not in relays, bool(each.via), each.node_id)):
-        of_machine.setdefault(record.machine, record.node_id)
-    asked = list(of_machine.values())[:MAX_ASKED]
+    node_by_machine: dict[str, str] = {}
+    supporting.sort(key=lambda record: (record.node_id not in relays, bool(record.via), record.node_id))
+    for record in supporting:
+        node_by_machine.setdefault(record.machine, record.node_id)
+    asked = list(node_by_machine.values())[:MAX_ASKED]
 
     async def ask(node_id: str) -> str | None:
         """Return "" if the member connected, the reason if it failed, or None if it did not try in time."""

@@ -150,6 +150,7 @@ class JoinRequest:
         self.host = host
         """The address that the request comes from."""
         loop = asyncio.get_running_loop()
+        # ``admit`` passes the code to the ``PairingListener`` in the first future, and gets the result in the second.
         self._typed: asyncio.Future[str] = loop.create_future()
         self._outcome: asyncio.Future[None] = loop.create_future()
 
@@ -221,6 +222,7 @@ class PairingListener:
             connection.close()
 
     async def _receive(self, connection: _PairingConnection) -> None:
+        """Receive a guest's offer, wait until the user types its code, and admit the guest."""
         await connection.send(self._hello)
         offer = await connection.receive(_Offer, ANSWER_S)
         request = JoinRequest(offer.name, connection.peer_host)
@@ -271,7 +273,8 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
             except InvitationError:
                 continue
             await connection.send(_Proof(proof))
-            return guest.open((await connection.receive(_Invitation, ANSWER_S)).sealed)
+            invitation = await connection.receive(_Invitation, ANSWER_S)
+            return guest.open(invitation.sealed)
         finally:
             connection.close()
     raise InvitationError(f"{CODES} wrong pairing codes were entered: restart this program to try again")
@@ -390,9 +393,11 @@ class Pairing:
     def heard(self, node: Announcement) -> None:
         """Handle the announcement of a node of another mesh."""
         known = self._nearby.get(node.mesh_id)
-        if known is not None and not (node.pairing_port and node.pairing_port != known.door):
-            # The mesh is known already, and the announcement has no new pairing port.
-            return
+        if known is not None:
+            # ``door`` is the pairing port that is known so far.
+            has_new_port = node.pairing_port and node.pairing_port != known.door
+            if not has_new_port:
+                return
         if len(self._nearby) >= MAX_MESHES or not self._should_join(node):
             return
         self._add(NearbyMesh(node.mesh, node.mesh_id, node.node_id, node.hosts, node.pairing_port))
@@ -463,11 +468,12 @@ class Pairing:
                 return address, NearbyMesh(hello.mesh, hello.mesh_id, hello.node_id, (host,), pairing_port)
             if await speaks_curve(host, port, self._hello_timeout_s):
                 known = (mesh for mesh in self._nearby.values() if host in mesh.hosts)
-                return address, next(known, NearbyMesh("", "", "", (host,), 0))
+                unnamed = NearbyMesh(name="", mesh_id="", node_id="", hosts=(host,), door=0)
+                return address, next(known, unnamed)
         return None
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
-        """See ``ask_to_join``."""
+        """Pair with the mesh as a guest, and return its join string. ``show`` gets each code to display."""
         self._asked.add(mesh.mesh_id)
         return await ask_to_join(mesh.hosts, mesh.door, self._hello.node_id, show, mesh.mesh_id)
 
@@ -508,7 +514,8 @@ def how_to_join(address: str, mesh: NearbyMesh, home: Path, *, by_program: bool)
             f"created that mesh, and pass the join string to NetworkConfig(join=...), or set ZMESH_JOIN to it"
             f"{_recovery_advice(mesh, home)}"
         )
-    pairing_port = parse_peer_address(address)[1] + PORTS_PER_NODE
+    _, port = parse_peer_address(address)
+    pairing_port = port + PORTS_PER_NODE
     return (
         f"{what} To join with a pairing code, run `zmesh-node` in a terminal on the machine that created the mesh, "
         f"and open its port {pairing_port}. Otherwise, run `zmesh invite` on that machine, and `zmesh-node --join "

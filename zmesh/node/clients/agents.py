@@ -17,6 +17,8 @@ from zmesh.registry.events import RegistrySnapshot, RegistryUpdate
 
 
 class _Arguments(msgspec.Struct):
+    """The ``Request.arguments`` of all operations in this area. Each operation uses only some of the fields."""
+
     encoding: Encoding = Encoding.BYTES
     ttl_ms: int = 0
     durable: bool = False
@@ -78,7 +80,9 @@ class AgentOperations:
         if request.op is Op.SEND:
             return await self._messages.send(*message, **common, ttl_ms=arguments.ttl_ms, durable=arguments.durable)
         reply = await self._messages.request(*message, **common, idempotent=bool(options.idempotent))
-        return {name: getattr(reply, name) for name in AgentMessage.__struct_fields__} | {"node_id": reply.sender_node}
+        # The client decodes these fields as a ``ForwardedReply``.
+        fields = {name: getattr(reply, name) for name in AgentMessage.__struct_fields__}
+        return fields | {"node_id": reply.sender_node}
 
     async def _query(self, op: Op, arguments: _Arguments) -> object:
         node = self._reference.node()

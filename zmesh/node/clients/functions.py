@@ -37,29 +37,30 @@ class FunctionOperations:
             return self._backend(request, on_progress).call(request.payload)
         if request.op is Op.MAP and not request.is_stream:
             return self._backend(request, on_progress).call_in_map(request.payload)
-        return self._encoded(request, on_progress)
+        return self._perform_and_encode(request, on_progress)
 
     def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
         return self._backend(request, on_progress).stream(request.payload)
 
-    async def _encoded(self, request: Request, on_progress: OnProgress | None) -> bytes:
+    async def _perform_and_encode(self, request: Request, on_progress: OnProgress | None) -> bytes:
         """Perform an operation whose result, unlike that of a plain call, still has to be encoded."""
         match request.op:
             case Op.MAP:
                 return encode(await self._backend(request, on_progress).call_in_map(request.payload))
             case Op.ALL:
                 outcomes = await self._backend(request, on_progress).call_all(request.payload)
-                return encode(
-                    {
-                        key: Failure.of(each) if isinstance(each, NetworkError) else each
-                        for key, each in outcomes.items()
-                    }
-                )
+                by_worker = {
+                    worker: Failure.of(outcome) if isinstance(outcome, NetworkError) else outcome
+                    for worker, outcome in outcomes.items()
+                }
+                return encode(by_worker)
             case Op.PARAMETERS:
                 return encode(await self._backend(request, None).parameters())
             case Op.DESCRIBE:
                 return encode(await self._describe(request))
-        return encode(list(filter(self._may_call, await self._network.functions(request.function or None))))
+        # The remaining operation is ``Op.FUNCTIONS``, in which an empty name asks for all functions.
+        functions = await self._network.functions(request.function or None)
+        return encode(list(filter(self._may_call, functions)))
 
     async def _describe(self, request: Request) -> list[FunctionInfo]:
         """Describe a function. If no worker serves it yet, wait for one as a call would."""
@@ -98,7 +99,9 @@ class FunctionOperations:
         if access.enforced is None:
             return True
         caller = self._functions.caller().agent_id
-        return caller not in access.guests or any(
+        if caller not in access.guests:
+            return True
+        return any(
             access.would_admit(runtime.node_id, caller, worker.node_id, worker.agent_id, "")
             for worker in self._functions.catalog.workers(info.name)
         )

@@ -40,15 +40,20 @@ class JobOperations:
         if request.op is Op.JOB_RESULT:
             as_json = bool(request.arguments.get("as_json"))
             result = await self._job(request).result(request.arguments.get("timeout_s"), as_json=as_json)
+            # A JSON result is sent with a leading newline, which the client removes.
             return b"\n" + result if as_json else result
         if request.op is Op.SPAWN:
             return encode(await self._spawn(request))
-        return encode(await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request)))
+        if request.op.startswith("jobs."):
+            return encode(await self._perform_on_collection(request))
+        return encode(await self._perform_on_job(request))
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
         """Yield the batches of a job's output for ``JOB_OUTPUT``, or its changing status for ``JOB_WATCH``."""
         if request.op is Op.JOB_OUTPUT:
-            async with aclosing(self._job(request).output(int(request.arguments.get("after", 0)))) as batches:
+            job = self._job(request)
+            after = int(request.arguments.get("after", 0))
+            async with aclosing(job.output(after)) as batches:
                 async for batch in batches:
                     yield msgspec.json.encode(batch)
             return
@@ -64,13 +69,14 @@ class JobOperations:
         """Spawn a job. Returns its id, and whether the job is new."""
         function = check_durable_name(request.function)
         options = _job_options(request)
+        # A client that has the function has validated the arguments itself, so no worker is needed for that.
         if request.arguments.get("is_checked"):
             checked = checked_job_options(options) if options else NO_OPTIONS
             return await self._functions.jobs.enqueue(function, request.payload, request.job_id, checked, "", {})
         calls = LocalCalls(self._functions, Callee(function), cast("CallOptions", options))
         return await calls.spawn(request.job_id, request.payload, partial(_spawn_as_step, calls, request.payload))
 
-    async def _of_job(self, request: Request) -> object:
+    async def _perform_on_job(self, request: Request) -> object:
         """Perform an operation on a single job. The names of these operations begin with "job."."""
         job = self._job(request)
         match request.op:
@@ -95,37 +101,46 @@ class JobOperations:
                 await job.retry()
         return None
 
-    async def _of_jobs(self, request: Request) -> object:
+    async def _perform_on_collection(self, request: Request) -> object:
         """Perform an operation on the collection of all jobs. The names of these operations begin with "jobs."."""
         jobs = self._functions.jobs
         arguments = request.arguments
         match request.op:
             case Op.JOBS_SPAWN:
-                options = _only(arguments, "owner", "tags") | _job_options(request)
+                options = _select(arguments, "owner", "tags") | _job_options(request)
                 job = await jobs.api.spawn(request.function, request.payload, job_id=request.job_id, **options)
                 return job.id, job.is_new
             case Op.JOBS_FIND:
                 return (await jobs.api.find(request.job_id or "")).function
             case Op.JOBS_LIST:
-                return await jobs.api.list(**_only(arguments, *_FILTERS, "id_prefix", "limit", "before"))
+                return await jobs.api.list(**_select(arguments, *_FILTERS, "id_prefix", "limit", "before"))
             case Op.JOBS_RETRY_ALL | Op.JOBS_CANCEL_ALL:
                 change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
-                wanted = JobFilter(**_only(arguments, *_FILTERS)).checked()
+                wanted = JobFilter(**_select(arguments, *_FILTERS)).checked()
                 outcome = await change(wanted, dry_run=bool(arguments.get("dry_run")))
+                # The outcome is a count, or a warning. A client that has not asked for warnings gets 0 instead.
                 return outcome if isinstance(outcome, int) or arguments.get("warn") else 0
             case Op.JOBS_SCHEDULES:
                 return await jobs.schedules()
+        # The remaining operation is ``Op.JOBS_COUNTS``.
         return await jobs.counts()
 
 
 def _spawn_as_step(calls: LocalCalls, payload: bytes) -> Step:
-    return Step(NamedRemote(calls), (payload if is_json(payload) else read_untyped(payload),), {})
+    """Describe a spawn as a step, for the case that the caller is itself a job."""
+    arguments = payload if is_json(payload) else read_untyped(payload)
+    return Step(NamedRemote(calls), (arguments,), {})
 
 
 def _job_options(request: Request) -> dict[str, Any]:
     """Return the request's job options. Options that apply only to calls are dropped: the client warns about those."""
-    return {name: value for name in JobOptions._fields if (value := getattr(request.options, name)) is not None}
+    options: dict[str, Any] = {}
+    for name in JobOptions._fields:
+        value = getattr(request.options, name)
+        if value is not None:
+            options[name] = value
+    return options
 
 
-def _only(arguments: dict[str, Any], *names: str) -> dict[str, Any]:
+def _select(arguments: dict[str, Any], *names: str) -> dict[str, Any]:
     return {name: arguments[name] for name in names if name in arguments}

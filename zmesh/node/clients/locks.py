@@ -31,7 +31,7 @@ CHECK_S: Final = 0.1
 # This maps each lock that is held for a client to the ``Lock`` and to an event that ends the acquiring request. It is
 # global because a client within a served function gets a new ``LockOperations`` for each request, so a lock may be
 # acquired through one instance and released through another.
-_endings: Final[dict[tuple[StrongStore, Fence], tuple[Lock, asyncio.Event]]] = {}
+_held_locks: Final[dict[tuple[StrongStore, Fence], tuple[Lock, asyncio.Event]]] = {}
 
 
 class LockOperations:
@@ -55,57 +55,60 @@ class LockOperations:
 
         Yields the lock's fence and the expiry time of its lease: once at the start, and again after each renewal.
         """
-        given = decode(request.payload, type=StateArguments)
+        arguments = decode(request.payload, type=StateArguments)
         store = self._reference.node().state_host.backend.strong
-        locks = Locks(store, self._reference.node().plane.runtime.node_id, given.pid)
-        lock = locks.lock(request.function, ttl_s=given.ttl_s, timeout_s=given.timeout_s)
-        if given.fence is None:
+        locks = Locks(store, self._reference.node().plane.runtime.node_id, arguments.pid)
+        lock = locks.lock(request.function, ttl_s=arguments.ttl_s, timeout_s=arguments.timeout_s)
+        if arguments.fence is None:
             if on_progress is not None:
-                track_queueing(
-                    lock, str(request.arguments.get("replaces")), lambda key: on_progress(Progress(None, key))
-                )
+                # The client gets its key in the lock's queue as a progress report. If it has to send the request
+                # again, it names that key in "replaces", so that the stale entry is deleted.
+                stale_key = str(request.arguments.get("replaces"))
+                track_queueing(lock, stale_key, lambda key: on_progress(Progress(None, key)))
             await lock.acquire()
-        elif (store, given.fence) in _endings:
+        elif (store, arguments.fence) in _held_locks:
             raise LockLost(f"the lock {request.function!r} is being released, because its connection has ended")
         else:
             # The store may be restarting with this node. The client cancels the request when the lease is over.
-            fence = _checked_fence(request.function, given.fence)
+            fence = _checked_fence(request.function, arguments.fence)
             await retry_until_available(resume_lock, lock, fence, backoff=STEADY_BACKOFF)
-        ending = asyncio.Event()
-        _endings[store, lock.fence] = lock, ending
-        announced = 0.0
+
+        released = asyncio.Event()
+        _held_locks[store, lock.fence] = lock, released
+        reported_until = 0.0
         try:
-            while not (lock.is_lost or ending.is_set() or self._is_closing):
-                if lock.held_until != announced:
-                    announced = lock.held_until
-                    yield encode((lock.fence, announced))
+            while not (lock.is_lost or released.is_set() or self._is_closing):
+                if lock.held_until != reported_until:
+                    reported_until = lock.held_until
+                    yield encode((lock.fence, reported_until))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CHECK_S):
-                        await ending.wait()
+                        await released.wait()
         except BaseException:
-            if not (ending.is_set() or self._is_closing):
+            # The client has cancelled the request, or has disconnected.
+            if not (released.is_set() or self._is_closing):
                 await lock.release()
             raise
         finally:
-            del _endings[store, lock.fence]
+            del _held_locks[store, lock.fence]
             store.held_leases.stop_renewing(lease_in(lock.fence))
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         """Release a lock, which the client may have acquired through another node. Returns whether it was held."""
-        given = decode(request.payload, type=StateArguments)
-        fence = _checked_fence(request.function, given.fence)
+        arguments = decode(request.payload, type=StateArguments)
+        fence = _checked_fence(request.function, arguments.fence)
         node = self._reference.node()
         store = node.state_host.backend.strong
-        if given.is_lost:
+        if arguments.is_lost:
             name = describe_lock(f"{LOCK}/{request.function}/")
             advice = store.why_denied(fence.key) or "raise ttl_s"
-            reason = f"the client with the process id {given.pid} has lost {name} before it had finished: {advice}"
+            reason = f"the client with the process id {arguments.pid} has lost {name} before it had finished: {advice}"
             node.plane.runtime.incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason)
         is_intact = True
-        if (store, fence) in _endings:
-            lock, ending = _endings[store, fence]
+        if (store, fence) in _held_locks:
+            lock, released = _held_locks[store, fence]
             is_intact = lock.is_held
-            ending.set()
+            released.set()
             await store.release(lease_in(fence))
         else:
             # This node does not hold the lock. Delete its key, guarded by the fence. Releasing the lease by its number

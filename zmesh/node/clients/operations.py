@@ -46,7 +46,7 @@ class Operations:
     """
 
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
-        """``reference.caller()`` is the agent that acts for the clients."""
+        """Serve requests through ``network``. ``reference.caller()`` is the agent that acts for the clients."""
         self._network = network
         self._reference = reference
         self._areas: dict[str, Area] = {}

@@ -39,7 +39,7 @@ class StateOperations:
         given = decode(request.payload, type=StateArguments)
         # An operation is a read if and only if it is always safe to resend.
         carry_out = self._read if request.op.rules.resend is ResendRule.ALWAYS else self._write
-        with _sending_states():
+        with _encoding_conflicts():
             return encode(await carry_out(request.op, request.function, given))
 
     async def _read(self, op: Op, key: str, given: StateArguments) -> object:
@@ -55,6 +55,7 @@ class StateOperations:
                 return await state.get(key, given.consistency, _timeout_s(given))
             case Op.STATE_SIBLINGS:
                 return await state.siblings(key)
+        # The remaining operation is ``Op.STATE_KEYS``, whose key is a prefix.
         return await state.keys(key)
 
     async def _write(self, op: Op, key: str, given: StateArguments) -> object:
@@ -80,7 +81,7 @@ class StateOperations:
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
         if request.arguments.get("is_retry"):
             await asyncio.sleep(RETRY_WATCH_S)
-        with _sending_states():
+        with _encoding_conflicts():
             async with aclosing(self._watch(request)) as values:
                 async for value in values:
                     yield encode(value)
@@ -100,11 +101,12 @@ class StateOperations:
                 return strong.watch_value(check_state_key(key), given.since, _timeout_s(given), WatchTimeout())
             case Op.STATE_WATCH_KEY:
                 return self._state.watch_key(key, given.consistency, _timeout_s(given), WatchTimeout())
+        # The remaining operation is ``Op.STATE_WATCH``, whose key is a prefix.
         return self._state.watch(key, WatchTimeout())
 
 
 @contextmanager
-def _sending_states() -> Iterator[None]:
+def _encoding_conflicts() -> Iterator[None]:
     """Prepare a ``ConcurrentWrites`` error that is raised in the block for sending to the client.
 
     Errors are sent as a ``Failure``, which carries only strings, bytes and numbers. So the error's conflicting states

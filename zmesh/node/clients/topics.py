@@ -32,7 +32,9 @@ class TopicOperations:
             self._topics.record_progress(decode(request.payload, type=int))
         else:
             batch = decode(request.payload, type=PublishBatch)
-            if len(batch.events) == 1 or not self._topics.append_to_frame(batch):
+            # Several events first try the fast path, which appends them to the outgoing frame without waiting.
+            is_appended = len(batch.events) != 1 and self._topics.append_to_frame(batch)
+            if not is_appended:
                 await self._topics.publish_batch(batch)
         return b""
 
@@ -44,13 +46,15 @@ class TopicOperations:
         failures = []
         for index, batch in enumerate(batches):
             try:
-                if not self._topics.append_to_frame(batch):
+                is_appended = self._topics.append_to_frame(batch)
+                if not is_appended:
                     await self._topics.publish_batch(batch)
             except NetworkError as error:
                 failures.append((index, Failure.of(error)))
         return encode(failures) if failures else b""
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
-        async with aclosing(self._topics.batches(decode(request.payload, type=SubscribeOptions).checked())) as batches:
+        options = decode(request.payload, type=SubscribeOptions).checked()
+        async with aclosing(self._topics.batches(options)) as batches:
             async for batch in batches:
                 yield encode(batch)

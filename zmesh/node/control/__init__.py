@@ -13,7 +13,7 @@ it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every
 - ``dilated_clock``: their clock, which runs slower under overload
 - ``shortages``: reports a lack of file descriptors or CPU time
 - ``admission``: which keys may connect, and reports of clients that may not
-- ``handshake``: both sides of the handshake, and the enrolment of a new machine
+- ``handshake/``: both sides of the handshake, and the enrolment of a new machine
 - ``membership``: drives the membership protocol
 - ``member_events``: turns membership changes into notices for the event loop
 - ``rulings``: stores and applies revocations, roles and the policy

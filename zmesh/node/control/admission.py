@@ -159,7 +159,18 @@ class AllowList:
 
 # A request consists of the routing id, delimiter, version, request id, domain, address, identity, mechanism and key.
 REQUEST_FRAMES: Final = 9
+# These are the positions of the frames that the handler reads.
+ROUTING_ID_FRAME: Final = 0
+VERSION_FRAME: Final = 2
+REQUEST_ID_FRAME: Final = 3
+DOMAIN_FRAME: Final = 4
+ADDRESS_FRAME: Final = 5
+MECHANISM_FRAME: Final = 7
+KEY_FRAME: Final = 8
 KEY_BYTES: Final = 32
+# A request's domain says to which of the node's sockets the client has connected.
+INTRODUCTION_DOMAIN: Final = ZAP_DOMAINS[0]
+CONTROL_DOMAIN: Final = ZAP_DOMAINS[1]
 
 # A client that ZAP tells to try again only does so after 3 s, when its CURVE handshake times out (libzmq 4.3.5). An
 # unknown node may be admitted sooner than that. So its request is held for this long, and then until the next
@@ -206,6 +217,9 @@ class ZapHandler:
 
     Its socket is bound at creation, so that CURVE sockets bound later have a handler. The User-Id in its answer is the
     name that libzmq attaches to every frame of the connection.
+
+    A *stranger* is a client whose key is not in the ``AllowList``. It may be a new member that this node has not heard
+    of yet. So its request is *held*: the answer waits until the key is admitted, or until a timeout.
     """
 
     def __init__(
@@ -260,10 +274,11 @@ class ZapHandler:
             if not has_input(self.socket):
                 return
             frames = self.socket.recv_multipart()
-            if len(frames) >= REQUEST_FRAMES - 1 and frames[2] == ZAP_VERSION:
+            # The request for a client without CURVE may lack the last frame, which is the key.
+            if len(frames) >= REQUEST_FRAMES - 1 and frames[VERSION_FRAME] == ZAP_VERSION:
                 answer = self._decide(frames)
                 if answer is not None:
-                    self._answer((frames[0], frames[3]), *answer)
+                    self._answer((frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME]), *answer)
 
     @property
     def is_waiting(self) -> bool:
@@ -277,7 +292,7 @@ class ZapHandler:
         before it has heard of them.
         """
         now = self._clock()
-        self._settle([held for held in self._held if held.until <= now])
+        self._answer_requests([held for held in self._held if held.until <= now])
         long_ago = now - self._grace_s
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
@@ -302,26 +317,26 @@ class ZapHandler:
     def _answer_held(self, admitted: AdmittedNode) -> None:
         self._expelled.pop(admitted.curve_public, None)
         if self._held:
-            self._settle([held for held in self._held if held.key == admitted.curve_public])
+            self._answer_requests([held for held in self._held if held.key == admitted.curve_public])
 
-    def _settle(self, settled: list[_HeldRequest]) -> None:
+    def _answer_requests(self, requests: list[_HeldRequest]) -> None:
         """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
-        for held in settled:
+        for held in requests:
             self._held.remove(held)
             admitted = self.allowed.by_key(held.key)
             answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
             self._answer(held.request, *answer)
-        if settled:
+        if requests:
             # The descriptor is edge-triggered, and sending may have consumed the edge of a new request.
             self.handle()
 
     def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
         """Return the status and the User-Id with which to answer a request, or None if the request is held."""
-        domain = frames[4].decode("utf-8", "replace")
-        address = frames[5].decode("utf-8", "replace")
+        domain = frames[DOMAIN_FRAME].decode("utf-8", "replace")
+        address = frames[ADDRESS_FRAME].decode("utf-8", "replace")
         # A dual-stack socket reports IPv4 addresses with this prefix.
         address = address.removeprefix("::ffff:")
-        if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
+        if frames[MECHANISM_FRAME] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[KEY_FRAME]) != KEY_BYTES:
             return self._refuse(
                 IncidentKind.REFUSED_MECHANISM,
                 address,
@@ -333,9 +348,9 @@ class ZapHandler:
                 address,
                 f"a connection used the unknown ZAP (ZeroMQ authentication) domain {domain!r}",
             )
-        key = _in_z85(frames[8])
+        key = _in_z85(frames[KEY_FRAME])
         # The introduction port accepts any key, because unknown nodes present their certificates there.
-        if domain == ZAP_DOMAINS[0]:
+        if domain == INTRODUCTION_DOMAIN:
             return self._accept(address, key)
         admitted = self.allowed.by_key(key)
         if admitted is not None:
@@ -343,12 +358,17 @@ class ZapHandler:
         if key in self._expelled:
             # The refusal is temporary, because the revocation may be undone.
             return self._retry_later()
+
+        # The client is a stranger, so hold its request.
         if len(self.strangers) < MAX_STRANGERS:
             self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
             return self._retry_later()
-        hold_s = max(HOLD_S * self._timeout_scale, CONTROL_HOLD_S if domain == ZAP_DOMAINS[1] else 0.0)
-        self._held.append(_HeldRequest(self._clock() + hold_s, (frames[0], frames[3]), key, address))
+        hold_s = HOLD_S * self._timeout_scale
+        if domain == CONTROL_DOMAIN:
+            hold_s = max(hold_s, CONTROL_HOLD_S)
+        request = (frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME])
+        self._held.append(_HeldRequest(self._clock() + hold_s, request, key, address))
         return None
 
     def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:
@@ -404,7 +424,7 @@ def addresses_beside(address: str) -> tuple[str, ...]:
     For an address of this machine, those are all of this machine's addresses. Otherwise it is only ``address``
     itself.
     """
-    own = ("127.0.0.1", "::1", *(each.partition("%")[0] for each in usable_addresses()))
+    own = ("127.0.0.1", "::1", *(host.partition("%")[0] for host in usable_addresses()))
     return own if address.partition("%")[0] in own else (address,)
 
 
@@ -492,18 +512,19 @@ class ListenerMonitor:
         is_unproven = descriptor in self._unproven
         self._unproven.discard(descriptor)
         if failure is not None:
-            self._explain(failure, address)
+            self._handle_failure(failure, address)
         elif is_unproven:
             self._report(*_MALFORMED, address)
         self._on_closed(descriptor)
 
-    def _explain(self, failure: MonitorEvent, address: str) -> None:
+    def _handle_failure(self, failure: MonitorEvent, address: str) -> None:
         if failure.event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             if failure.value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
                 self.record_unfinished(address, _OTHER_KEY)
             else:
-                is_other = failure.value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
-                self._report(*(_NO_CURVE if is_other else _MALFORMED), address)
+                is_mismatch = failure.value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
+                kind, what = _NO_CURVE if is_mismatch else _MALFORMED
+                self._report(kind, what, address)
         elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             self.record_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
 

@@ -16,7 +16,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
-from zmesh.node.control.handshake import HandshakeClient
+from zmesh.node.control.handshake.client import HandshakeClient
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.one_way import MAX_UNREACHED
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
@@ -72,7 +72,8 @@ class DialBackService:
         contact = request.contact
         offers = self._membership.record.relay_part == RelayPart.OFFERS
         if request.question == RelayQuestion.RELAY:
-            reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
+            offset = self._open_port() if offers else 0
+            reply(DialBack(offers_relay=offers, offset=offset))
             return
 
         if self._membership.is_dialling_newcomer(contact.node_id):
@@ -81,29 +82,42 @@ class DialBackService:
             return
 
         def checked(result: DialResult) -> None:
-            # A node that has completed a CURVE handshake at that address is no proxy, however slow it is now.
-            is_connected = self._links.connected_route(contact.node_id) and contact.node_id not in self._links.relayed
-            if (result.may_be_busy and is_connected) or (result.failure and self._lateness.defers("answer")):
-                reply(DialBack(offers_relay=offers))
-                return
-            # An address that accepts connections but does not answer gets several chances before it counts as failed.
-            times = self._busy.pop(contact.node_id, 0) + 1
-            if result.may_be_busy and times < MAX_BUSY_CHECKS and len(self._busy) < MAX_UNREACHED:
-                self._busy[contact.node_id] = times
-                reply(DialBack(offers_relay=offers))
-                return
-            self._failures.pop(contact.node_id, None)
-            if result.failure:
-                self._membership.suspect_unreachable(contact)
-                self._failures[contact.node_id] = contact.incarnation, result.failure
-            if len(self._failures) > MAX_UNREACHED:
-                del self._failures[next(iter(self._failures))]
-            self._dial_if_reachable(contact, result)
-            hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
-            reply(DialBack(result.failure[:MAX_DETAIL], hints, offers))
+            reply(self._conclude(contact, result, offers_relay=offers))
 
-        if not self._checks.check(contact, self._settings.probe_wait_s, checked):
+        has_started = self._checks.check(contact, self._settings.probe_wait_s, checked)
+        if not has_started:
             reply(DialBack(offers_relay=offers))
+
+    def _conclude(self, contact: Contact, result: DialResult, *, offers_relay: bool) -> DialBack:
+        """Act on the result of a dial-back, and return the answer for the node that asked."""
+        node_id = contact.node_id
+        inconclusive = DialBack(offers_relay=offers_relay)
+
+        # A node that has completed a CURVE handshake at that address is no proxy, however slow it is now.
+        is_connected = self._links.connected_route(node_id) and node_id not in self._links.relayed
+        if result.may_be_busy and is_connected:
+            return inconclusive
+        # While this thread's own timers are late, a failure may be its own fault.
+        if result.failure and self._lateness.defers("answer"):
+            return inconclusive
+        # An address that accepts connections but does not answer gets several chances before it counts as failed.
+        busy_checks = self._busy.pop(node_id, 0) + 1
+        gets_another_chance = busy_checks < MAX_BUSY_CHECKS and len(self._busy) < MAX_UNREACHED
+        if result.may_be_busy and gets_another_chance:
+            self._busy[node_id] = busy_checks
+            return inconclusive
+
+        self._failures.pop(node_id, None)
+        if result.failure:
+            self._membership.suspect_unreachable(contact)
+            self._failures[node_id] = contact.incarnation, result.failure
+        if len(self._failures) > MAX_UNREACHED:
+            oldest = next(iter(self._failures))
+            del self._failures[oldest]
+
+        self._dial_if_reachable(contact, result)
+        hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
+        return DialBack(result.failure[:MAX_DETAIL], hints, offers_relay)
 
     def why_not_dialled(self, contact: Contact) -> str:
         """Explain why this node has no path to another one, and what to do about it.
@@ -112,12 +126,13 @@ class DialBackService:
         """
         incarnation, failure = self._failures.get(contact.node_id, (0, ""))
         own = self._membership.record
-        first = contact.introduction_port
+        first_port = contact.introduction_port
         if incarnation != contact.incarnation:
             if not relays_of(contact):
                 return ""
             failure = "according to that node's own report"
-        if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
+        relays = [via.relay for via in relays_of(contact) if via.relay != own.node_id]
+        if relays:
             remedy = (
                 f"this node cannot connect through its relay {relays[0]}: make all ten ports of that node reachable "
                 "from here"
@@ -133,7 +148,7 @@ class DialBackService:
             remedy = "it has no relay: start a node that both can reach"
         return (
             f"{contact.node_id} can connect to this node, but this node cannot connect back ({failure}), and "
-            f"{remedy}. Alternatively, make its ports {first} to {first + PORTS_PER_NODE - 1} reachable"
+            f"{remedy}. Alternatively, make its ports {first_port} to {first_port + PORTS_PER_NODE - 1} reachable"
         )
 
     def _open_port(self) -> int:
@@ -188,8 +203,9 @@ class DialBackService:
             elif member is not None:
                 self._handshakes.introduce(member.contact)
 
-        is_local = contact.machine == self._membership.record.machine
-        return not is_local and self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
+        if contact.machine == self._membership.record.machine:
+            return False
+        return self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
 
     def _dial_if_reachable(self, contact: Contact, result: DialResult) -> None:
         if result.address is not None and relays_of(contact):
@@ -206,11 +222,14 @@ class DialBackService:
             member = members.get(node_id)
             if due > now:
                 continue
-            if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):
+            is_direct = route is not None and not route.path.relay
+            if member is None or not relays_of(member.contact) or is_direct:
                 del self._direct_checks[node_id]
-            elif self._lateness.defers("retry"):
+                continue
+            if self._lateness.defers("retry"):
                 return
-            elif self._checks.join(member.contact, CONNECT_S, partial(self._dial_if_reachable, member.contact)):
+            has_started = self._checks.join(member.contact, CONNECT_S, partial(self._dial_if_reachable, member.contact))
+            if has_started:
                 self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 
 

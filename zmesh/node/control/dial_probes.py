@@ -18,7 +18,7 @@ from zmesh.base.records import MAX_HOSTS, Contact, addresses_of
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.connections import PortProbes, Resolver
 from zmesh.node.control.context import ControlContext
-from zmesh.node.control.handshake import DialFailure, HandshakeSockets
+from zmesh.node.control.handshake.sockets import DialFailure, HandshakeSockets
 from zmesh.registry.discovery.addresses import is_loopback, is_numeric
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
@@ -44,13 +44,17 @@ class DialResult(Struct, frozen=True):
 
 
 class _DialCheck(Struct, eq=False):
+    """The progress of one check at all addresses of a node."""
+
     contact: Contact
     wait_s: float
     deadline: float
     callbacks: list[Callable[[DialResult], None]]
     # The error that is reported for each address, unless it makes further progress.
     errors: dict[Address, str] = field(default_factory=dict)
+    # A lookup, a probe or a handshake is running for each of these addresses.
     pending: set[Address] = field(default_factory=set)
+    # The deadline has passed, and the check is in its grace period (see ``LATE_GRACE_S``).
     is_late: bool = False
 
 
@@ -72,9 +76,9 @@ class DirectChecks:
         self._checks: dict[str, _DialCheck] = {}
         self._numbers = itertools.count(1)
         # The check of each open handshake, by the handshake's number.
-        self._of_dial: dict[int, _DialCheck] = {}
+        self._check_of_dial: dict[int, _DialCheck] = {}
         # The check of each open probe, with its address and the offset of the probed port.
-        self._of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}
+        self._check_of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}
 
     def check(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
         """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
@@ -94,10 +98,10 @@ class DirectChecks:
         usable = [(host, port) for host, port in addresses if is_local or not is_loopback(host)]
         for host, port in usable or addresses:
             if is_numeric(host):
-                self._probe(check, (host, port), 0)
+                self._probe(check, (host, port), port_offset=0)
             else:
                 self._look_up(check, (host, port))
-        self._reactor.call(partial(self._end_if_hopeless, check))
+        self._reactor.call(partial(self._end_if_all_failed, check))
         return True
 
     def join(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
@@ -112,7 +116,9 @@ class DirectChecks:
         return True
 
     def next_deadline(self) -> float | None:
-        return min((check.deadline for check in self._checks.values()), default=None) if self._checks else None
+        if not self._checks:
+            return None
+        return min(check.deadline for check in self._checks.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()
@@ -140,7 +146,7 @@ class DirectChecks:
         def looked_up(found: tuple[str, ...], error: str) -> None:
             if self._checks.get(check.contact.node_id) is check:
                 for host in found:
-                    self._probe(check, (host, port), 0)
+                    self._probe(check, (host, port), port_offset=0)
                 self._fail(check, address, error)
 
         self._expect(check, address, "the DNS lookup timed out", self._answer_s)
@@ -152,14 +158,14 @@ class DirectChecks:
         port = first_port + port_offset
         error = f"port {port} does not respond" if port_offset else "no response"
         self._expect(check, address, error, check.wait_s)
-        self._of_probe[key] = check, address, port_offset
-        self._probes.probe(key, ControlAddress(host, min(port, 65_535), b""))
+        self._check_of_probe[key] = check, address, port_offset
+        self._probes.probe(key, ControlAddress(host, min(port, 65_535), curve_public=b""))
 
     def _probed(self, key: str, outcome: ProbeOutcome) -> None:
         """Take the next step after a port probe: a handshake for the first port, and else a probe of the next port."""
-        if key not in self._of_probe:
+        if key not in self._check_of_probe:
             return
-        check, address, port_offset = self._of_probe.pop(key)
+        check, address, port_offset = self._check_of_probe.pop(key)
         if outcome is ProbeOutcome.REFUSED:
             _, first_port = address
             self._fail(check, address, f"port {first_port + port_offset} is closed")
@@ -167,7 +173,7 @@ class DirectChecks:
             self._fail(check, address, "no route to host")
         elif not port_offset:
             dial = next(self._numbers)
-            self._of_dial[dial] = check
+            self._check_of_dial[dial] = check
             self._expect(check, address, DialFailure.SILENT.value, self._answer_s)
             self._dials.open(dial, *address)
         elif port_offset + 1 < PORTS_PER_NODE:
@@ -177,7 +183,7 @@ class DirectChecks:
 
     def _answered(self, dial: int, address: Address, frame: bytes) -> None:
         """Handle the answer to a handshake. If the expected node has answered, go on to probe its second port."""
-        check = self._of_dial.pop(dial)
+        check = self._check_of_dial.pop(dial)
         self._dials.close(dial)
         try:
             answer = decode_answer(frame)
@@ -187,31 +193,33 @@ class DirectChecks:
             if check.pending == {address}:
                 # Nothing else is awaited, so the next probe alone sets the deadline.
                 check.deadline = 0.0
-            self._probe(check, address, 1)
+            self._probe(check, address, port_offset=1)
         elif isinstance(answer, Rejection) and answer.code != "self":
             self._fail(check, address, f"the handshake was refused ({answer.code})")
         else:
             self._fail(check, address, "a different node is listening at that address")
 
     def _failed(self, dial: int, address: Address, failure: DialFailure) -> None:
-        if (check := self._of_dial.pop(dial, None)) is not None:
+        check = self._check_of_dial.pop(dial, None)
+        if check is not None:
             self._dials.close(dial)
             self._fail(check, address, failure.value)
 
     def _fail(self, check: _DialCheck, address: Address, error: str) -> None:
         check.pending.discard(address)
         check.errors[address] = error
-        has_handshake = check in self._of_dial.values()
+        has_handshake = check in self._check_of_dial.values()
         if not has_handshake and all(is_numeric(host) for host, _ in check.pending):
             # Only probes are left, which get less time than handshakes and lookups.
             check.deadline = min(check.deadline, self._clock() + check.wait_s)
-        self._end_if_hopeless(check)
+        self._end_if_all_failed(check)
 
-    def _end_if_hopeless(self, check: _DialCheck) -> None:
+    def _end_if_all_failed(self, check: _DialCheck) -> None:
         if not check.pending:
             self._end(check, None)
 
     def _end(self, check: _DialCheck, address: Address | None) -> None:
+        """Finish a check, and call its callbacks. ``address`` is where the node has answered, or None on failure."""
         if self._checks.get(check.contact.node_id) is not check:
             return  # It has ended, or the callback of another check has restarted it.
         self._close(check)
@@ -223,11 +231,11 @@ class DirectChecks:
 
     def _close(self, check: _DialCheck) -> None:
         del self._checks[check.contact.node_id]
-        for dial in [dial for dial, owner in self._of_dial.items() if owner is check]:
-            del self._of_dial[dial]
+        for dial in [dial for dial, owner in self._check_of_dial.items() if owner is check]:
+            del self._check_of_dial[dial]
             self._dials.close(dial)
-        for key in [key for key, (owner, _, _) in self._of_probe.items() if owner is check]:
-            del self._of_probe[key]
+        for key in [key for key, (owner, _, _) in self._check_of_probe.items() if owner is check]:
+            del self._check_of_probe[key]
             self._probes.cancel(key)
 
 

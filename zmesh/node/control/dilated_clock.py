@@ -35,6 +35,8 @@ CALM_S: Final = 5.0
 DEFER_S: Final = 30.0
 
 T = TypeVar("T")
+# ``Lateness`` can defer these steps: to check a path, to retry a direct address, to ask for a dial-back, to answer that
+# a dial-back has failed, and to take a relay.
 RepairStep = Literal["check", "retry", "ask", "answer", "relay"]
 
 
@@ -75,7 +77,8 @@ class DilatedClock:
     @property
     def slowdown(self) -> float:
         """Real seconds per second of this clock."""
-        return self._anchor[2]
+        _, _, slowdown = self._anchor
+        return slowdown
 
     def now(self) -> float:
         real_at, own_at, slowdown = self._anchor
@@ -133,10 +136,14 @@ class Lateness:
     def __init__(self, real_clock: Callable[[], float], timeout_scale: float = 1.0) -> None:
         self._clock = real_clock
         self._scale = timeout_scale
+        # When the last wait ended, or should have ended if it overran. It is ``inf`` before the first wait.
         self._woke_at = inf
+        # When the last delay of more than ``LATE_S`` was noticed.
         self._delayed_at = -inf
+        # When the delays began to repeat, or ``inf`` if they do not.
         self._late_since = inf
         self._longest_s = 0.0
+        # When each step was last allowed in spite of the delays.
         self._allowed_at: dict[RepairStep, float] = {}
 
     def measure(self, wait: Callable[[float], T], until: float) -> T:
@@ -149,8 +156,12 @@ class Lateness:
         if now - self._woke_at > LATE_S:
             # A single delay, such as a suspension, is no overload.
             is_repeated = self._woke_at - self._delayed_at < CALM_S * self._scale
-            self._late_since = min(self._late_since, now) if is_repeated else inf
-            self._longest_s = max(self._longest_s, now - self._woke_at) if is_repeated else 0.0
+            if is_repeated:
+                self._late_since = min(self._late_since, now)
+                self._longest_s = max(self._longest_s, now - self._woke_at)
+            else:
+                self._late_since = inf
+                self._longest_s = 0.0
             self._delayed_at = now
         result = wait(max(0.0, until - now))
         self._woke_at = min(self._clock(), max(now, until))
@@ -158,7 +169,8 @@ class Lateness:
 
     def take_delay_s(self) -> float:
         """The longest repeated delay since the last call, or 0."""
-        longest_s, self._longest_s = self._longest_s, 0.0
+        longest_s = self._longest_s
+        self._longest_s = 0.0
         return longest_s
 
     def defers(self, step: RepairStep) -> bool:
@@ -166,7 +178,8 @@ class Lateness:
         now = self._clock()
         if now < self._late_since or now - self._delayed_at > CALM_S * self._scale:
             return False
-        if now - max(self._late_since, self._allowed_at.get(step, -inf)) < DEFER_S * self._scale:
+        deferred_since = max(self._late_since, self._allowed_at.get(step, -inf))
+        if now - deferred_since < DEFER_S * self._scale:
             return True
         self._allowed_at[step] = now
         return False
@@ -189,7 +202,8 @@ class OverloadReporter:
 
     def check(self, now: float, slowdown: float) -> None:
         """Begin or end the incident according to ``slowdown``. Call this regularly, with the real time."""
-        if slowdown >= (RECOVERED_SLOWDOWN if self.explains_lateness else OVERLOADED_SLOWDOWN):
+        threshold = RECOVERED_SLOWDOWN if self.explains_lateness else OVERLOADED_SLOWDOWN
+        if slowdown >= threshold:
             self._explains_until = now + AFTERMATH_S
         self.explains_lateness = now < self._explains_until
         self.is_lasting = self.is_lasting and self.explains_lateness

@@ -55,7 +55,10 @@ class MemberNotices:
         is_wide: Callable[[], bool],
         size: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` returns the member count."""
+        """Start without members.
+
+        ``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` returns the member count.
+        """
         self._route_of = route_of
         self._fingerprint_of = fingerprint_of
         self._notify = notify
@@ -71,7 +74,9 @@ class MemberNotices:
     def record_of(self, node_id: str) -> NodeRecord | None:
         """The latest record of a member that has arrived."""
         member = self._members.get(node_id)
-        return None if member is None else member.record or member.announced
+        if member is None:
+            return None
+        return member.record or member.announced
 
     def unreachable(self, node_id: str) -> None:
         """Record that a node has answered at none of its addresses."""
@@ -87,13 +92,12 @@ class MemberNotices:
         """Handle an event of the membership protocol."""
         member = self._members.get(alive.node_id)
         # A change of liveness alone needs no new record, so it is reported at once.
-        is_only_liveness = kind is MemberEventKind.SUSPECTED or (
-            kind is MemberEventKind.RECOVERED and member is not None
-        )
+        is_recovery = kind is MemberEventKind.RECOVERED and member is not None
+        is_only_liveness = kind is MemberEventKind.SUSPECTED or is_recovery
         if kind in ENDS:
             self._members.pop(alive.node_id, None)
         elif not is_only_liveness:
-            self._record_change(member, kind, alive, reason)
+            self._queue_change(member, kind, alive, reason)
             return
         if member is not None and member.announced is not None:
             self._send_notice(kind, member.announced, reason, has_ended=has_ended)
@@ -121,7 +125,7 @@ class MemberNotices:
         route = self._route_of(node_id)
         if member is None or (route is None and not self._is_wide()):
             return
-        if member.record is None and not _need_not_wait(member, route):
+        if member.record is None and not _can_report_route_early(member, route):
             return
         if member.pending is not None and member.record is not None:
             kind = member.pending
@@ -133,8 +137,8 @@ class MemberNotices:
         elif member.announced is not None and route != member.route:
             self._send_notice(MemberEventKind.CHANGED, member.announced, f"now reached {_describe(route)}")
 
-    def _record_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
-        """Store an event until ``settle`` can report it. Only a restart replaces an event that is already pending."""
+    def _queue_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
+        """Store an event until it can be reported. Only a restart replaces an event that is already pending."""
         if member is None:
             member = self._members[alive.node_id] = _KnownMember(alive)
         if member.alive.incarnation != alive.incarnation or member.alive.record_hash != alive.record_hash:
@@ -162,6 +166,7 @@ class MemberNotices:
                 fingerprint=self._fingerprint_of(node_id),
                 is_wide=self._is_wide(),
                 members=self._size(),
+                # The ports at which the member is reached may be offset from those in its record.
                 shift=route.port - record.control_port if route is not None else 0,
                 path=route.path if route is not None else DIRECT,
             )
@@ -176,7 +181,7 @@ def _describe(route: ControlAddress | None) -> str:
     return f"at {route.host}"
 
 
-def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
+def _can_report_route_early(member: _KnownMember, route: ControlAddress | None) -> bool:
     """Whether to report a member's new route together with its previous record, without waiting for the new record.
 
     The new record may have to arrive over that very route, which is slow. This applies to new relays, and to new

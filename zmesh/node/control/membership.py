@@ -2,6 +2,11 @@
 
 ``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects.
 ``Outgoing`` encodes what it sends.
+
+A node is *admitted* once its certificate is verified, and is a *member* once it is in the *view*, the list of members
+that the protocol maintains. In a *small* mesh, this node finds routes to all members at once. In a larger, *wide* mesh,
+it finds most routes only when they are needed. A *ruling* is a signed decision of the mesh's certificate authority,
+such as a revocation.
 """
 
 from __future__ import annotations
@@ -147,7 +152,7 @@ class MembershipDriver:
         self._senders: dict[int, str] = {}
         self._forget_after_s = settings.forget_after_s
         # This maps each readmitted name to the time from which its frames are accepted again.
-        self._returning: dict[str, float] = {}
+        self._readmit_at: dict[str, float] = {}
         # At this time, a neighbour last reported the same view as this node's.
         self._confirmed_ms = 0
         # The next call of ``_record_contact`` is due at this time.
@@ -214,10 +219,14 @@ class MembershipDriver:
             return heard_ms
         since = self.machine.silent_since(node_id)
         if since is None:
+            # Only other nodes monitor the member. A time of 0 means that there has been no sign of life.
             return max(heard_ms or 0, self._confirmed_ms) or None
         # Until this node began to monitor the member, the member's other observers vouched for it.
         since_ms = now_ms() - round(1000 * (self._clock() - since))
-        return heard_ms and max(heard_ms, min(since_ms, self._confirmed_ms))
+        if not heard_ms:
+            return heard_ms
+        vouched_ms = min(since_ms, self._confirmed_ms)
+        return max(heard_ms, vouched_ms)
 
     def awaited(self) -> set[str]:
         """Return the nodes that are expected to appear in the registry soon. This method is thread-safe."""
@@ -276,6 +285,7 @@ class MembershipDriver:
             reason = f"the certificate of {sender} has expired: renew it on that machine with a new join string"
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=sender, reason=reason)
             return
+
         self.received += 1
         self.heard_ms[sender] = now_ms()
         self._senders[int(frames[-1].get(zmq.SRCFD))] = sender
@@ -289,16 +299,19 @@ class MembershipDriver:
             reason = f"dropped a control frame from {sender}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=sender, reason=reason)
             return
+
         self._outgoing.knows_us(sender)
         if type(message) is Heartbeat:
             self._record_heartbeat(sender, message)
         else:
             self.needs_reconcile = True
-            if self._is_held_for_batch(sender, message):
+            is_held = self._hold_for_batch(sender, message)
+            if is_held:
                 return
-        if effects := self.machine.receive(self._clock(), sender, message):
+        effects = self.machine.receive(self._clock(), sender, message)
+        if effects:
             self.needs_reconcile = True
-            self._do(effects)
+            self._perform(effects)
 
     def _record_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
         # A heartbeat that asks for an answer carries no loads.
@@ -310,13 +323,13 @@ class MembershipDriver:
             self.needs_reconcile = True
             self._recheck_relay(sender)
 
-    def _is_held_for_batch(self, sender: str, message: MembershipMessage) -> bool:
+    def _hold_for_batch(self, sender: str, message: MembershipMessage) -> bool:
         """Offer a request to join to the ``JoinBatcher``. Returns True if it holds the message for a later batch."""
         alive = message.alive if isinstance(message, Hello | ViewRequest) else None
         if isinstance(message, Hello | ViewRequest) and alive and self._asks_to_join(alive, message):
             is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
             if is_held:
-                self._do(self.machine.expect(self._clock(), alive))
+                self._perform(self.machine.expect(self._clock(), alive))
             return is_held
         if alive is not None or isinstance(message, Proposal):
             # The sender no longer waits to join: it already has a view, or it is leaving.
@@ -333,7 +346,7 @@ class MembershipDriver:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
         node_id = self._senders.pop(descriptor, None)
         if node_id is not None:
-            self._do(self.machine.disconnected(self._clock(), node_id, is_incoming=True))
+            self._perform(self.machine.disconnected(self._clock(), node_id, is_incoming=True))
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -348,29 +361,29 @@ class MembershipDriver:
         """Return the next deadline of the driver's own timers, ignoring those of the protocol."""
         if self.machine.left:
             return inf
-        return earliest(self._probes.next_deadline(), self._join_batcher.due, *self._returning.values())
+        return earliest(self._probes.next_deadline(), self._join_batcher.due, *self._readmit_at.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()
         self._probes.handle_timeout()
-        for node_id in [node_id for node_id, at in self._returning.items() if at <= now]:
-            del self._returning[node_id], self.plane_state.expelled[node_id]
+        for node_id in [node_id for node_id, at in self._readmit_at.items() if at <= now]:
+            del self._readmit_at[node_id], self.plane_state.expelled[node_id]
         if self._join_batcher.due <= now:
             requests = self._join_batcher.release(now)
             if requests:
-                self._do(self.machine.admit(self._clock(), requests))
+                self._perform(self.machine.admit(self._clock(), requests))
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._report_data_traffic()
-            self._do(self.machine.handle_timeout(self._clock()))
+            self._perform(self.machine.handle_timeout(self._clock()))
 
     def set_slowdown(self, slowdown: float) -> None:
         """Tell the protocol that one second of the driver's clock now lasts ``slowdown`` real seconds."""
-        self._do(self.machine.set_slowdown(self._clock(), slowdown))
+        self._perform(self.machine.set_slowdown(self._clock(), slowdown))
 
     def loads_appeared(self) -> None:
         """Report the loads soon, although an idle node may send its heartbeats rarely."""
-        self._do(self.machine.hurry(self._clock()))
+        self._perform(self.machine.hurry(self._clock()))
 
     def _report_data_traffic(self) -> None:
         """Report to the protocol which nodes the data plane has heard, before it suspects any."""
@@ -381,7 +394,7 @@ class MembershipDriver:
         heard = [name for name in names if name in members]
         if heard:
             self.heard_ms.update(dict.fromkeys(heard, now_ms()))
-            self._do(self.machine.heard(self._clock(), heard))
+            self._perform(self.machine.heard(self._clock(), heard))
 
     def reconcile(self, now: float) -> None:
         """Retry missing routes, and close connections that are idle or lead to nodes that are long gone."""
@@ -392,6 +405,8 @@ class MembershipDriver:
         is_new = view.is_small_mesh and view.digest != self._recorded_view
         if self._contact_at <= now or is_new:
             self._record_contact(now)
+
+        # Retry the missing routes of a small mesh. If the mesh has become wide, send the notices that waited for them.
         was_small = self._was_small
         self._was_small = view.is_small_mesh
         unrouted = self._notices.without_route() if was_small or view.is_small_mesh else ()
@@ -402,6 +417,8 @@ class MembershipDriver:
             self._notices.settle(alive.node_id)
         self._routes.close_idle(self.machine.state.settings.timeout_scale, self.machine.needs_connection)
         self._one_way.reconcile(now, view.members)
+
+        # Forget the nodes that have not been members for a long time.
         for node_id in [node_id for node_id, at in self.strangers.items() if now - at >= self._forget_after_s]:
             del self.strangers[node_id]
             self._routes.forget(node_id)
@@ -437,7 +454,7 @@ class MembershipDriver:
     def _meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         if contact.node_id not in self.machine.view.members:
             self.strangers[contact.node_id] = self._clock()
-        self._do(self.machine.meet(self._clock(), contact, is_in_burst=is_in_burst))
+        self._perform(self.machine.meet(self._clock(), contact, is_in_burst=is_in_burst))
 
     def introduced(
         self, verified: VerifiedCertificate, certificate: bytes, contact: Contact, route: ControlAddress
@@ -458,7 +475,10 @@ class MembershipDriver:
         member = self.view.members.get(contact.node_id)
         own = self.record.node_id
         current = self._links.connected_route(contact.node_id)
-        if member is None or member.contact != contact or (current and current.host in [path[0] for path in paths]):
+        if member is None or member.contact != contact:
+            return
+        relayed_hosts = [host for host, _, _ in paths]
+        if current and current.host in relayed_hosts:
             return
         for host, port, path in paths:
             relay = self._links.connected_route(path.relay)
@@ -472,8 +492,8 @@ class MembershipDriver:
         self._notices.unreachable(node_id)
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         member = self.machine.view.members.get(node_id)
-        # Ignore the failure if the member has a new contact by now. Failures for non-members count too, unless they are
-        # connected: a node that was declared dead keeps greeting this one, which may have been stalled at the first
+        # The failure is outdated if a member has a new contact by now, or if a non-member is connected. Non-members
+        # matter because a node that was declared dead keeps greeting this one, which may have been stalled at the first
         # failure.
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
@@ -509,7 +529,7 @@ class MembershipDriver:
 
         Returns whether this node takes a greater one.
         """
-        self._do(self.machine.refused(self._clock(), above))
+        self._perform(self.machine.refused(self._clock(), above))
         return self.machine.has_asked_above(above)
 
     def disconnected(self, node_id: str) -> None:
@@ -525,7 +545,7 @@ class MembershipDriver:
         if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
             self._routes.find_again(member.contact)
         self._listener.suspect_path(node_id, Symptom.SILENT)
-        self._do(self.machine.disconnected(self._clock(), node_id))
+        self._perform(self.machine.disconnected(self._clock(), node_id))
 
     def check(self, node_id: str, is_connected: bool) -> None:
         """Check whether a member that acknowledges no messages is reachable.
@@ -536,7 +556,7 @@ class MembershipDriver:
         is_busy = is_connected and CAN_LIMIT_UNACKNOWLEDGED and node_id not in self._links.relayed
         if self.view.is_small_mesh or not is_busy:
             self._listener.suspect_path(node_id, Symptom.STALLED)
-        self._do(self.machine.check(self._clock(), node_id))
+        self._perform(self.machine.check(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
         """Find a route to a member, because a message is waiting for it. A notice reports the route."""
@@ -554,7 +574,7 @@ class MembershipDriver:
 
     def propose_through(self, node_id: str) -> None:
         """Ask a member to propose this node's latest statement, in case this node cannot reach the view leaders."""
-        self._do(self.machine.propose_through(self._clock(), node_id))
+        self._perform(self.machine.propose_through(self._clock(), node_id))
 
     def update_record(self, record: NodeRecord) -> None:
         """Announce this node's new record to the mesh."""
@@ -568,19 +588,21 @@ class MembershipDriver:
         self.record = record
         contact = contact_of(record)
         certificate = record.certificate
-        self._do(self.machine.restate(self._clock(), contact=contact, record=data, certificate=certificate))
+        self._perform(self.machine.restate(self._clock(), contact=contact, record=data, certificate=certificate))
 
     # -- the authority's rulings ---------------------------------------------------------------------------------------
 
     def refresh_rulings(self) -> None:
         """Announce rulings that another process of this machine has stored."""
-        if new_rulings := self.rulings.refresh():
-            self._do(self.machine.ruled(self._clock(), new_rulings))
+        new_rulings = self.rulings.refresh()
+        if new_rulings:
+            self._perform(self.machine.ruled(self._clock(), new_rulings))
 
     def learn_rulings(self, rulings: Iterable[bytes]) -> None:
         """Merge rulings that a node sent in a handshake."""
-        if new_rulings := self.rulings.merge(rulings):
-            self._do(self.machine.ruled(self._clock(), new_rulings))
+        new_rulings = self.rulings.merge(rulings)
+        if new_rulings:
+            self._perform(self.machine.ruled(self._clock(), new_rulings))
 
     def _admitted(self, node: AdmittedNode) -> None:
         """Resume accepting frames from an expelled name that was readmitted or has new keys.
@@ -588,13 +610,13 @@ class MembershipDriver:
         Old connections are drained first.
         """
         if node.node_id in self.plane_state.expelled:
-            self._returning[node.node_id] = self._clock() + DRAIN_S
+            self._readmit_at[node.node_id] = self._clock() + DRAIN_S
 
     def _expelled(self, node: AdmittedNode, reason: str) -> None:
         """Disconnect a revoked node. The connection lingers, so that the node can still receive its revocation."""
         node_id = node.node_id
         self.plane_state.expelled[node_id] = None
-        self._returning.pop(node_id, None)
+        self._readmit_at.pop(node_id, None)
         self.machine.expel(node_id, node.certificate)
         self._links.close(node_id, GOODBYE_LINGER_MS)
         self._routes.forget(node_id)
@@ -611,14 +633,14 @@ class MembershipDriver:
         """Announce that this node leaves."""
         # Without this record, the next node to start here would wait as if the machine had been offline.
         self._record_contact(self._clock())
-        self._do(self.machine.leave(self._clock()))
+        self._perform(self.machine.leave(self._clock()))
 
     def close(self) -> None:
         """Close the probes' connections."""
         self._probes.close()
 
     def _port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
-        self._do(self.machine.port_probed(self._clock(), node_id, outcome))
+        self._perform(self.machine.port_probed(self._clock(), node_id, outcome))
 
     def _incarnation_of(self, node_id: str) -> int | None:
         member = self.machine.view.members.get(node_id)
@@ -626,7 +648,7 @@ class MembershipDriver:
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _do(self, effects: Sequence[MembershipEffect]) -> None:
+    def _perform(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
         self._dial_order.follow(members)
         for effect in effects:
@@ -644,9 +666,9 @@ class MembershipDriver:
                 case ProbePort(to):
                     self._probe_port(to)
                 case _:
-                    self._do_rare(effect)
+                    self._perform_rare(effect)
 
-    def _do_rare(self, effect: MembershipEffect) -> None:
+    def _perform_rare(self, effect: MembershipEffect) -> None:
         match effect:
             case ReportIncident():
                 self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
@@ -665,7 +687,8 @@ class MembershipDriver:
         """Redial a relayed member through all its relays, because the current relay may be losing its messages."""
         route = self._links.route_of(node_id)
         member = self.machine.view.members.get(node_id)
-        if route is not None and route.path.relay and member is not None and len(relays_of(member.contact)) > 1:
+        is_relayed = route is not None and route.path.relay
+        if is_relayed and member is not None and len(relays_of(member.contact)) > 1:
             self._routes.find_again(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
@@ -674,19 +697,7 @@ class MembershipDriver:
         self._was_small |= self.machine.view.is_small_mesh
         node_id = alive.node_id
         if kind not in ENDS:
-            is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)
-            if is_new and kind is MemberEventKind.JOINED:
-                self._outgoing.joined(node_id, self._dial_order.wait_s(self.machine.own, alive))
-            try:
-                self.allowed.admit_by_statement(alive, self._verifier, now_ms())
-            except CertificateRefused as refusal:
-                self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
-            self._routes.settled(node_id)
-            self._join_batcher.forget(node_id)
-            if self.machine.view.is_small_mesh:
-                self._routes.find(alive.contact, is_member=True)
-            else:
-                self._routes.find_if_cheap(alive.contact, is_used=self.uses(node_id))
+            self._admit_and_route(kind, alive)
         self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
         if kind in ENDS:
             self.strangers[node_id] = self._clock()
@@ -694,6 +705,24 @@ class MembershipDriver:
             self._routes.lost(node_id)
             self._one_way.member_gone(node_id, has_left=kind is MemberEventKind.LEFT, has_ended=change.has_ended)
             self._listener.member_lost(node_id, has_ended=change.has_ended or kind is MemberEventKind.LEFT)
+
+    def _admit_and_route(self, kind: MemberEventKind, alive: Alive) -> None:
+        """Let a new or changed member connect to this node, and find a route to it."""
+        node_id = alive.node_id
+        stranger_since = self.strangers.pop(node_id, None)
+        is_new = stranger_since is None and not self.allowed.by_name(node_id)
+        if is_new and kind is MemberEventKind.JOINED:
+            self._outgoing.joined(node_id, self._dial_order.wait_s(self.machine.own, alive))
+        try:
+            self.allowed.admit_by_statement(alive, self._verifier, now_ms())
+        except CertificateRefused as refusal:
+            self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
+        self._routes.forget_rivals(node_id)
+        self._join_batcher.forget(node_id)
+        if self.machine.view.is_small_mesh:
+            self._routes.find(alive.contact, is_member=True)
+        else:
+            self._routes.find_if_cheap(alive.contact, is_used=self.uses(node_id))
 
     def _record_received(self, alive: Alive, record: bytes) -> None:
         try:
@@ -708,7 +737,7 @@ class MembershipDriver:
 
 
 # At most this many frames of one kind wait for a connection.
-DISTINCT: Final = 64
+MAX_WAITING_OF_KIND: Final = 64
 # A message of one of these kinds replaces a waiting message of the same kind.
 REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
 
@@ -723,8 +752,11 @@ class Outgoing:
         self._clock = clock
         # This maps each new member to the time until which it may not know this node.
         self._newcomers: dict[str, float] = {}
-        self._encoded: tuple[MembershipMessage | None, bytes] = (None, b"")
-        self._encoded_update: tuple[MembershipMessage | None, bytes] = (None, b"")
+        # The last message and the last ``ViewUpdate`` are cached with their encodings.
+        self._last_message: MembershipMessage | None = None
+        self._last_frame = b""
+        self._last_update: ViewUpdate | None = None
+        self._last_update_frame = b""
         self._sent = 0
 
     def send(self, to: Contact, message: MembershipMessage, *, is_member: bool) -> None:
@@ -741,7 +773,7 @@ class Outgoing:
         else:
             self._sent += 1
             # Number the kind, so that this message does not replace a waiting message of the same type.
-            kind = f"{kind} {self._sent % DISTINCT}"
+            kind = f"{kind} {self._sent % MAX_WAITING_OF_KIND}"
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 
     def joined(self, node_id: str, wait_s: float | None = None) -> None:
@@ -757,15 +789,17 @@ class Outgoing:
 
         Messages to many nodes are cached: heartbeats to all neighbours, and views to new members.
         """
-        if isinstance(message, ViewUpdate) and self._encoded_update[0] is message:
-            return self._encoded_update[1]
-        if self._encoded[0] is not message:
+        if isinstance(message, ViewUpdate) and self._last_update is message:
+            return self._last_update_frame
+        if self._last_message is not message:
             try:
-                self._encoded = (message, encode_membership(message))
+                self._last_frame = encode_membership(message)
             except MessageTooLarge as error:
                 reason = f"cannot send membership updates to a peer: {error}"
                 self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
-                self._encoded = (message, encode_membership(ViewUpdate(0, 0)))
+                self._last_frame = encode_membership(ViewUpdate(0, 0))
+            self._last_message = message
             if isinstance(message, ViewUpdate):
-                self._encoded_update = self._encoded
-        return self._encoded[1]
+                self._last_update = message
+                self._last_update_frame = self._last_frame
+        return self._last_frame

@@ -20,7 +20,8 @@ from zmesh.base.records import Contact, NodeRecord, RelayAddress, contact_of
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import relaying
-from zmesh.node.control.handshake import HandshakeClient, HandshakeSockets
+from zmesh.node.control.handshake.client import HandshakeClient
+from zmesh.node.control.handshake.sockets import HandshakeSockets
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import usable_addresses
 from zmesh.registry.protocol.codec import decode_answer
@@ -96,6 +97,10 @@ class NatTraversal:
     If a peer answers a handshake but never connects back, a NAT or firewall may be blocking connections to this node.
     This class detects such peers. ``RelaySelector`` decides what to do about them, and this class does the I/O, such as
     opening a tunnel to a relay.
+
+    The detection has three steps. ``welcomed`` puts a peer that has answered into ``watched``. If that peer is still
+    silent at its deadline, ``handle_timeout`` tells the selector. The selector may then have this node send a
+    *question*: a handshake that asks the peer to dial back, or to act as a relay.
     """
 
     def __init__(
@@ -106,7 +111,7 @@ class NatTraversal:
         thread: RelayThread,
         announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
-        """``announce`` is a callback that tells the mesh which relays this node uses."""
+        """Start without relays. ``announce`` tells the mesh which relays this node uses."""
         self._membership = membership
         self._handshakes = handshakes
         self._thread = thread
@@ -166,7 +171,7 @@ class NatTraversal:
         offset = self._shared_offsets.pop(contact.node_id, 0)
         route = self._links.route_of(contact.node_id)
         if offset and route is not None and not route.path.relay:
-            self._do(self._selector.share(self._clock(), contact, offset))
+            self._perform(self._selector.share(self._clock(), contact, offset))
 
     def _take_relay_early(self, contact: Contact) -> None:
         """Choose ``contact`` as a relay if this node is joining the mesh or has just changed networks.
@@ -181,9 +186,9 @@ class NatTraversal:
             return
         if is_joining:
             self._preferred_relay = contact.node_id
-        elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
+        elif any(record.node_id == contact.node_id for record in relaying(self._membership)):
             self._moved_until = 0.0
-            self._do(self._selector.follow(self._clock(), contact))
+            self._perform(self._selector.follow(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
         """For each relay that another member uses, decide whether this node should use or test that relay."""
@@ -198,10 +203,10 @@ class NatTraversal:
                 # A client node's ports are often firewalled, so a client uses this local relay too. The relay is known
                 # to be reachable if a node on another machine already uses it.
                 if own.client and record.machine != own.machine:
-                    self._do(self._selector.follow(self._clock(), relay.contact))
+                    self._perform(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._shared_offsets[via.relay] = via.offset
-                self._do(self._selector.follow(self._clock(), relay.contact))
+                self._perform(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self.known_relays and is_used:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
@@ -213,10 +218,12 @@ class NatTraversal:
         is_up = state.is_up
         is_busy = state.is_busy
         failure = state.failure
-        self._do(self._selector.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
+        self._perform(
+            self._selector.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure)
+        )
 
     def revoked(self, node_id: str) -> None:
-        self._do(self._selector.revoked(node_id))
+        self._perform(self._selector.revoked(node_id))
 
     def reset(self, *, has_moved: bool) -> None:
         """Restart relay selection, because this node has a new incarnation, or has changed networks (``has_moved``)."""
@@ -227,43 +234,46 @@ class NatTraversal:
             self._end(question, None)
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
-        self._do(effects)
+        self._perform(effects)
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
         """Ask a member to dial this node, and call ``done`` with the result.
 
         The result is None if the member does not reply, or if its zmesh version does not support the request.
         """
-        if (member := self._membership.view.members.get(node_id)) is None:
+
+        def answered(welcome: Welcome | None, _is_direct: bool) -> None:
+            done(welcome.dial_back if welcome else None)
+
+        member = self._membership.view.members.get(node_id)
+        if member is None:
             done(None)
         else:
-            self._ask(
-                member.contact, RelayQuestion.DIAL_BACK, lambda welcome, _: done(welcome.dial_back if welcome else None)
-            )
+            self._ask(member.contact, RelayQuestion.DIAL_BACK, answered)
 
     def send_report(self, to: Contact, report: PathReport) -> None:
         """Send a report that one node cannot dial another.
 
         ``to`` is either ``report.target``, or an intermediary that will forward the report there.
         """
-        if sum(1 for each in self.questions if each.report is not None) < MAX_REPORTS:
+        if sum(1 for question in self.questions if question.report is not None) < MAX_REPORTS:
             self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 
     def report_received(self, report: PathReport) -> None:
         """Choose a relay, because a peer has reported that it cannot dial this node."""
         if not self._lateness.defers("relay"):
-            self._do(self._selector.reported(self._clock(), report.caller, report.answer))
+            self._perform(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
         """Choose a relay on the assumption that ``contact`` cannot dial this node (see ``RelaySelector.presume``)."""
-        self._do(self._selector.presume(self._clock(), contact, relays))
+        self._perform(self._selector.presume(self._clock(), contact, relays))
 
     def next_deadline(self) -> float | None:
         if not (self.watched or self.questions):
             return None
-        return earliest(*(due for due, _, _ in self.watched.values()), *map(self._due, self.questions))
+        return earliest(*(due for due, _, _ in self.watched.values()), *map(self._deadline_of, self.questions))
 
-    def _due(self, question: _Question) -> float:
+    def _deadline_of(self, question: _Question) -> float:
         if not question.dial:
             return self._clock() + NO_ROUTE_S
         wait_s = QUESTION_S if question.dial in self._dials.connected() else UNCONNECTED_S
@@ -280,18 +290,20 @@ class NatTraversal:
                 continue
             if node_id == self._preferred_relay:
                 self._preferred_relay = ""
-                self._do(self._selector.follow(now, contact))
+                self._perform(self._selector.follow(now, contact))
             elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
                 # One of the two nodes is slow, which explains the silence. A test would add to its work.
                 self.watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
                 continue
             if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
                 self._unheard[node_id] = since_ms, contact
-            self._do(self._selector.suspect_unreachable(now, contact))
+            self._perform(self._selector.suspect_unreachable(now, contact))
+
+        # Retry the questions that have had no route so far, and end those that have timed out.
         for question in self.questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
                 self._send(question)
-            elif not question.dial or self._due(question) <= now:
+            elif not question.dial or self._deadline_of(question) <= now:
                 self._end(question, None)
 
     def reconcile(self, now: float) -> bool:
@@ -304,6 +316,8 @@ class NatTraversal:
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
                 self._suspect_unreachable(now, contact)
+
+        # Keep testing the silent peers that are not members, until they are heard, join, or are forgotten.
         members = machine.view.members
         for node_id, (since_ms, contact) in list(self._unheard.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
@@ -312,7 +326,9 @@ class NatTraversal:
             elif self._links.connected_route(node_id) is not None or self._selector.is_active:
                 self._suspect_unreachable(now, contact)
         if self._selector.is_active:
-            self._do(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
+            self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
+
+        # End the incidents about peers that have connected by now, or are gone.
         for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
             is_gone = node_id not in members and self._links.connected_route(node_id) is None
             if is_gone or self._is_heard(node_id):
@@ -324,15 +340,17 @@ class NatTraversal:
 
     def _suspect_unreachable(self, now: float, contact: Contact) -> None:
         if not self._lateness.defers("ask"):
-            self._do(self._selector.suspect_unreachable(now, contact))
+            self._perform(self._selector.suspect_unreachable(now, contact))
 
     def _is_heard(self, node_id: str) -> bool:
         """Whether the node was heard within the last two heartbeat intervals plus one second."""
-        return now_ms() - self._membership.heard_ms.get(node_id, 0) < 2000 * self._membership.machine.interval_s + 1000
+        silent_ms = now_ms() - self._membership.heard_ms.get(node_id, 0)
+        interval_ms = 1000 * self._membership.machine.interval_s
+        return silent_ms < 2 * interval_ms + 1000
 
     def _candidates(self) -> Iterator[Contact]:
-        own = self._membership.record.machine
-        return (contact_of(each) for each in relaying(self._membership) if each.machine != own)
+        own_machine = self._membership.record.machine
+        return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -351,25 +369,27 @@ class NatTraversal:
         self._send(question)
 
     def _send(self, question: _Question) -> None:
-        if (route := self._links.route_of(question.contact.node_id)) is not None:
+        route = self._links.route_of(question.contact.node_id)
+        if route is not None:
             question.dial = next(self._numbers)
             question.since = self._clock()
             question.is_direct = not route.path.relay
-            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.kind, question.report)
+            introduction_port = route.port - 1
+            self._dials.open(question.dial, route.host, introduction_port, route.path, question.kind, question.report)
 
     def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
         try:
             answer = decode_answer(frame)
         except ProtocolViolation:
             answer = None
-        for question in [each for each in self.questions if each.dial == dial]:
+        for question in [asked for asked in self.questions if asked.dial == dial]:
             if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
                 self._end(question, answer)
             else:
                 self._end(question, None)
 
     def _failed(self, dial: int, *_why: object) -> None:
-        for question in [each for each in self.questions if each.dial == dial]:
+        for question in [asked for asked in self.questions if asked.dial == dial]:
             self._end(question, None)
 
     def _end(self, question: _Question, welcome: Welcome | None) -> None:
@@ -378,14 +398,21 @@ class NatTraversal:
         question.done(welcome, question.is_direct)
 
     def _forward_answer(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
-        if welcome is None or (welcome.dial_back and welcome.dial_back.failure and self._lateness.defers("relay")):
+        """Pass a peer's answer to the selector. A failed dial-back is ignored while this thread's timers are late."""
+        if welcome is None:
+            self._selector.unanswered(node_id)
+            return
+        has_failed = welcome.dial_back and welcome.dial_back.failure
+        if has_failed and self._lateness.defers("relay"):
             self._selector.unanswered(node_id)
         else:
-            self._do(self._selector.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct))
+            self._perform(
+                self._selector.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct)
+            )
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _do(self, effects: list[RelayEffect]) -> None:
+    def _perform(self, effects: list[RelayEffect]) -> None:
         for effect in effects:
             match effect:
                 case AskDialBack(contact, kind):
@@ -412,6 +439,7 @@ class NatTraversal:
         self._membership.reconnect(is_hidden=self._selector.is_active)
 
     def _report(self, unreached: PeerCannotDial) -> None:
+        """Report that a peer cannot connect to this node, with the remedy that fits the cause."""
         node_id = unreached.node_id
         answer = unreached.answer
         first = self._membership.record.introduction_port
@@ -422,11 +450,9 @@ class NatTraversal:
         if answer is None:
             # The peer's zmesh release is too old to report whether dialling this node failed. If this node has joined a
             # small mesh without a relay, it is probably reachable. Assume then that the peer is just busy.
-            if (
-                self._membership.view.is_small_mesh
-                and len(self._membership.view) > 1
-                and not self._membership.record.via
-            ):
+            view = self._membership.view
+            has_joined_small_mesh = view.is_small_mesh and len(view) > 1
+            if has_joined_small_mesh and not self._membership.record.via:
                 return
             reason = (
                 f"{node_id} replies to this node, but does not connect back. It runs a version of zmesh that cannot "
@@ -436,7 +462,8 @@ class NatTraversal:
                 reason += ". To join through an up-to-date node, pass its address to --bootstrap"
         elif unreached.relay is not None:
             route = self._links.connected_route(unreached.relay.relay)
-            cause = explain_relay_failure(unreached.relay, unreached.failure, None if route is None else route.port - 1)
+            relay_first_port = None if route is None else route.port - 1
+            cause = explain_relay_failure(unreached.relay, unreached.failure, relay_first_port)
             reason = f"{node_id} cannot connect back to this node ({answer.failure}), and {cause}"
         else:
             reason = (

@@ -35,7 +35,7 @@ class OneWayDetector:
     def __init__(
         self, context: ControlContext, heard_ms: Mapping[str, int], why_not_dialled: Callable[[Contact], str]
     ) -> None:
-        """``heard_ms`` has the time of each node's last frame. The ``MembershipDriver`` keeps it up to date."""
+        """Create the detector. ``heard_ms`` has the time of each node's last frame, and the caller keeps it current."""
         self._links = context.links
         self._incidents = context.incidents
         self._clock = context.clock

@@ -19,7 +19,7 @@ from zmesh.base.process.open_files import is_near_file_limit
 from zmesh.base.records import Contact, NodeRecord, RelayPart, addresses_of, contact_of, relays_of
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
-from zmesh.node.control.handshake import HandshakeClient
+from zmesh.node.control.handshake.client import HandshakeClient
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import SILENT_S, NatTraversal
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, PathReport
@@ -102,7 +102,8 @@ class PathRepair:
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
-        relays = {via.relay for via in (*own.via, *(relays_of(target) if target else ()))}
+        target_relays = relays_of(target) if target else ()
+        relays = {via.relay for via in (*own.via, *target_relays)}
 
         def rank(record: NodeRecord) -> tuple[bool, ...]:
             # False sorts first, so each element is a drawback, and the worst one comes first.
@@ -123,8 +124,11 @@ class PathRepair:
             and record.relay_part != RelayPart.UNKNOWN
         ]
         direct = [record for record in records if record.node_id not in self._links.relayed]
-        is_connected = any(each.node_id not in silent and self._links.connected_route(each.node_id) for each in direct)
-        return [contact_of(record) for record in sorted(direct if is_connected else records, key=rank)]
+        has_usable_direct = any(
+            record.node_id not in silent and self._links.connected_route(record.node_id) for record in direct
+        )
+        candidates = direct if has_usable_direct else records
+        return [contact_of(record) for record in sorted(candidates, key=rank)]
 
     # -- as the caller -------------------------------------------------------------------------------------------------
 
@@ -142,6 +146,7 @@ class PathRepair:
         """Whether this node has a healthy connection to one of the member's current addresses."""
         node_id = contact.node_id
         route = self._links.connected_route(node_id)
+        # A contact lists introduction ports, whereas a route has the control port, which is one higher.
         if route is None or (route.host, route.port - 1) not in addresses_of(contact):
             return False
         return not (self._search.is_failing(node_id) or node_id in self._membership.machine.suspects())
@@ -173,7 +178,9 @@ class PathRepair:
             match effect:
                 case CheckPath(contact, timeout_s):
                     done = partial(self._checked, contact)
-                    if self._lateness.defers("check") or not self._checks.join(contact, timeout_s, done):
+                    has_started = not self._lateness.defers("check") and self._checks.join(contact, timeout_s, done)
+                    if not has_started:
+                        # The empty string reports no failure, because the path was not tested.
                         self.perform(self._search.checked(self._clock(), contact.node_id, ""))
                 case Redial(contact):
                     self._membership.find_again(contact.node_id)
@@ -185,16 +192,19 @@ class PathRepair:
     def _checked(self, contact: Contact, result: DialResult) -> None:
         node_id = contact.node_id
         route = self._links.route_of(node_id)
-        if result.address is not None and (route is None or route.host != result.address[0]):
-            # The member answered at an address that no current route uses, so search for a new route.
-            self._membership.find_again(node_id)
+        if result.address is not None:
+            host, _ = result.address
+            if route is None or route.host != host:
+                # The member answered at an address that no current route uses, so search for a new route.
+                self._membership.find_again(node_id)
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
-        self.perform(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
+        failure = "" if is_uncertain else result.failure
+        self.perform(self._search.checked(self._clock(), node_id, failure))
 
     def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
         """Return relays for a path to ``target``, the best first. The relay ``first`` is preferred if it is usable."""
         ranked = self.intermediaries(target)
-        offering = {each.node_id for each in self._membership.records() if each.relay_part == RelayPart.OFFERS}
+        offering = {record.node_id for record in self._membership.records() if record.relay_part == RelayPart.OFFERS}
         usable: dict[str, Contact] = {}
         for contact in itertools.chain([first] if first else [], ranked):
             is_relayed = contact.node_id in self._links.relayed
@@ -251,9 +261,10 @@ class PathRepair:
         for contact, failure in self._search.unreachable():
             reasons[contact.node_id] = self._explain(contact, failure)
         # Do not report ``NO_PATH`` for a node that already has a more specific incident.
-        for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():
-            for node_id in self._incidents.sources(kind):
-                reasons.pop(node_id, None)
+        if reasons:
+            for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED):
+                for node_id in self._incidents.sources(kind):
+                    reasons.pop(node_id, None)
         for node_id in self._incidents.sources(IncidentKind.NO_PATH):
             if node_id not in reasons:
                 self._incidents.end(IncidentKind.NO_PATH, source=node_id)
@@ -270,7 +281,7 @@ class PathRepair:
             self._known_relays = None
             return
         records = self._membership.records()
-        relays = {(each.node_id, each.incarnation) for each in records if each.relay_part == RelayPart.OFFERS}
+        relays = {(record.node_id, record.incarnation) for record in records if record.relay_part == RelayPart.OFFERS}
         if self._known_relays is not None and not relays <= self._known_relays:
             self._search.relay_added(self._clock())
         self._known_relays = relays

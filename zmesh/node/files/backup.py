@@ -76,7 +76,7 @@ class MadeBackup(Struct, frozen=True):
     is_private: bool
 
 
-class _Disturbed(Exception):
+class _InconsistentSnapshot(Exception):
     """Files have changed, so that the copies would not fit together. The text says which."""
 
 
@@ -93,10 +93,10 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
     _check_target(target, directory)
     try:
         with _backup_lock(directory), tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=target.parent) as name:
-            new = Path(name, "backup")
-            count = _write_with_retries(keystore, directory, new, key, timeout_s)
-            _verify(new, target, key)
-            _publish(new, target)
+            draft = Path(name, "backup")
+            count = _write_with_retries(keystore, directory, draft, key, timeout_s)
+            _verify(draft, target, key)
+            _publish(draft, target)
             status = target.stat()
             access = file_access(target, status)
     except OSError as error:
@@ -133,8 +133,8 @@ def _backup_lock(directory: Path) -> Iterator[None]:
     if not lock.try_acquire():
         raise UsageError("another backup of this machine is in progress: try again when it has finished")
     try:
-        for left in directory.glob(f"nodes/*/{COPY_PREFIX}*"):
-            left.unlink(missing_ok=True)
+        for leftover in directory.glob(f"nodes/*/{COPY_PREFIX}*"):
+            leftover.unlink(missing_ok=True)
         yield
     finally:
         lock.release()
@@ -157,19 +157,20 @@ def _stored_files(directory: Path) -> list[Path]:
 
 
 def _write_with_retries(
-    keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float
+    keystore: Keystore, directory: Path, draft: Path, key: StorageKey | None, timeout_s: float
 ) -> int:
     for _ in range(ATTEMPTS - 1):
-        with suppress(_Disturbed, NoFileService):
-            return _write(keystore, directory, new, key, timeout_s)
+        with suppress(_InconsistentSnapshot, NoFileService):
+            return _write(keystore, directory, draft, key, timeout_s)
     try:
-        return _write(keystore, directory, new, key, timeout_s)
-    except (_Disturbed, NoFileService) as error:
+        return _write(keystore, directory, draft, key, timeout_s)
+    except (_InconsistentSnapshot, NoFileService) as error:
         raise JournalError(f"the backup failed: {error}") from None
 
 
-def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
-    """Write the backup to ``new``. Returns the number of files."""
+def _write(keystore: Keystore, directory: Path, draft: Path, key: StorageKey | None, timeout_s: float) -> int:
+    """Write the backup to the temporary file ``draft``. Returns the number of files."""
+    # A machine that was restored from a backup has its original name in this file.
     restored_on = directory / "authority" / RESTORED_ON
     header = BackupHeader(
         mesh=directory.name,
@@ -180,7 +181,7 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
         key_id=key.key_id if key is not None else "",
     )
     with ExitStack() as stack:
-        file = stack.enter_context(open(new, "wb", opener=open_private))
+        file = stack.enter_context(open(draft, "wb", opener=open_private))
         writer = BackupWriter(file, header, key)
         count = 0
         # Copy the other files first, so that they never refer to a newer state of a journal than the backup has.
@@ -188,7 +189,7 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
             _add(writer, directory, path, source)
             count += 1
         replicas = {files.strong for files in keystore.state_files().values()}
-        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=new.parent)))
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=draft.parent)))
         for path, copy in _copy_journals(keystore, directory, work, stack, timeout_s).items():
             _checkpoint_and_check(copy, path)
             if path in replicas:
@@ -225,48 +226,54 @@ def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, Bi
             logged = {path: path.read_bytes() for path in audit.segments()}
     yield from ((path, io.BytesIO(data)) for path, data in logged.items())
     for path in _stored_files(directory):
-        if not path.match(JOURNALS) and (path.parent, path.suffix) != (audit.directory, ".jsonl"):
+        is_audit_segment = path.parent == audit.directory and path.suffix == ".jsonl"
+        if not path.match(JOURNALS) and not is_audit_segment:
             with suppress(FileNotFoundError), path.open("rb") as source:
                 yield path, source
 
 
 def _copy_journals(
-    keystore: Keystore, directory: Path, work: Path, stack: ExitStack, timeout_s: float
+    keystore: Keystore, directory: Path, work_directory: Path, stack: ExitStack, timeout_s: float
 ) -> dict[Path, Path]:
     """Copy all journals as of one moment, and return a map from each journal to its copy.
 
-    The copies are deleted when ``stack`` is closed. Raises ``_Disturbed`` if the copies may be inconsistent.
+    The copies are deleted when ``stack`` is closed. Raises ``_InconsistentSnapshot`` if the copies may be inconsistent.
     """
-    clients, silent = _connect(keystore, directory, stack, timeout_s)
+    clients, connection_errors = _connect(keystore, directory, stack, timeout_s)
     journals = sorted(directory.glob(JOURNALS))
     copies: dict[Path, Path] = {}
-    unchanged: dict[Path, object] = {}
+    stamps: dict[Path, object] = {}
     for number, path in enumerate(journals):
-        name = _begin_copy(path, clients, work)
+        name = _begin_copy(path, clients, work_directory)
         if name:
-            copies[path] = work / name if (work / name).exists() else path.with_name(name)
+            # A node that cannot write to the work directory puts its copy beside the journal.
+            copies[path] = work_directory / name if (work_directory / name).exists() else path.with_name(name)
             continue
         # No node has offered to copy this journal. Copy it here, and check below that it has not changed.
-        unchanged[path] = _stamp(path)
-        copies[path] = work / f"{number}.sqlite"
-        for source, copy in _with_logs(path, copies[path]):
+        stamps[path] = _stamp(path)
+        copies[path] = work_directory / f"{number}.sqlite"
+        for source, copy in _with_wal(path, copies[path]):
             with suppress(FileNotFoundError):
                 shutil.copyfile(source, copy)
+
     # Each node completes its copies and pauses its commits. Only when all have paused are they released.
     for client in clients.values():
         client.ask(FinishCopies(), None)
     released: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
     if not all(released):
-        raise _Disturbed(
+        raise _InconsistentSnapshot(
             "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
         )
-    for path, stamp in unchanged.items():
+
+    for path, stamp in stamps.items():
         if not _is_same(path, copies[path]) or _stamp(path) != stamp:
-            raise _Disturbed(
-                silent.get(path.parent, f"{path} is changing, because a node is starting or stopping: try again")
+            raise _InconsistentSnapshot(
+                connection_errors.get(
+                    path.parent, f"{path} is changing, because a node is starting or stopping: try again"
+                )
             )
     if journals != sorted(directory.glob(JOURNALS)):
-        raise _Disturbed(
+        raise _InconsistentSnapshot(
             "the backup cannot get a consistent snapshot, because nodes keep creating new files: try again"
         )
     return copies
@@ -290,21 +297,21 @@ def _connect(
 ) -> tuple[dict[Path, FileClient], dict[Path, str]]:
     """Connect to the running nodes. Return the connections and the errors, both by the node's directory."""
     clients: dict[Path, FileClient] = {}
-    silent: dict[Path, str] = {}
+    errors: dict[Path, str] = {}
     for node in keystore.running():
         folder = directory / "nodes" / node.node_id.replace("/", "+")
         try:
             client = FileClient(folder, node.pid, timeout_s, greeting_s=GREETING_S)
             clients[folder] = stack.enter_context(closing(client))
         except NoFileService as error:
-            silent[folder] = (
+            errors[folder] = (
                 f"the node {node.node_id!r} is writing to its files, and did not provide a snapshot of them: {error}. "
                 "Stop the node first"
             )
-    return clients, silent
+    return clients, errors
 
 
-def _with_logs(path: Path, copy: Path) -> list[tuple[Path, Path]]:
+def _with_wal(path: Path, copy: Path) -> list[tuple[Path, Path]]:
     """Return the (original, copy) paths of a journal and of its write-ahead log."""
     return [(with_suffix_added(path, suffix), with_suffix_added(copy, suffix)) for suffix in ("", "-wal")]
 
@@ -312,7 +319,7 @@ def _with_logs(path: Path, copy: Path) -> list[tuple[Path, Path]]:
 def _stamp(path: Path) -> object:
     """Return a value that changes when a journal or its write-ahead log is written or replaced."""
     found = []
-    for file, _ in _with_logs(path, path):
+    for file, _ in _with_wal(path, path):
         with suppress(FileNotFoundError):
             status = file.stat()
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
@@ -322,7 +329,7 @@ def _stamp(path: Path) -> object:
 def _is_same(path: Path, copy: Path) -> bool:
     """Compare the contents, because modification times are too coarse to show each write."""
     try:
-        pairs = _with_logs(path, copy)
+        pairs = _with_wal(path, copy)
         return all(filecmp.cmp(original, copied, shallow=False) for original, copied in pairs if copied.exists())
     except FileNotFoundError:
         return False
@@ -350,17 +357,17 @@ def _checkpoint_and_check(copy: Path, path: Path) -> None:
         )
 
 
-def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
+def _verify(draft: Path, target: Path, key: StorageKey | None) -> None:
     """Read the whole backup back from the disk, so that the reader checks it."""
-    with new.open("rb") as file:
+    with draft.open("rb") as file:
         read_from_disk(file.fileno())
         for _, pieces in BackupReader(file, target).files(key):
             for _ in pieces:
                 pass
 
 
-def _publish(new: Path, target: Path) -> None:
+def _publish(draft: Path, target: Path) -> None:
     if os.path.lexists(target):
         raise UsageError(f"another program created {target} in the meantime: choose a new file name for the backup")
-    rename(new, target)
+    rename(draft, target)
     sync_directory(target.parent)

@@ -64,6 +64,7 @@ class JournalResult(Struct, array_like=True, frozen=True):
     node_id: str
     count: int = 0
     letters: list[DeadLetter] = []
+    # The cause has a meaning only if there is a ``detail``.
     cause: Cause = "refused"
     detail: str = ""  # If the result is incomplete, this explains the cause.
 
@@ -113,11 +114,12 @@ class MeshDeadLetters:
         share = MAX_LETTERS if node_id else min(MAX_LETTERS, MAX_LISTED // len(records))
         try:
             # Unlike the constructor, ``convert`` checks the limits of the fields. ``_ask`` fills in the ticket.
-            request = convert(
-                [AskDeadLetters.__struct_config__.tag, 0, action, node_id, letters, share], AskDeadLetters
-            )
+            tag = AskDeadLetters.__struct_config__.tag
+            ticket = 0
+            request = convert([tag, ticket, action, node_id, letters, share], AskDeadLetters)
         except MsgspecError as error:
             raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
+
         answers = await query_each(
             partial(self._ask, request, timeout_s),
             sorted(records, key=lambda record: (record.node_id != own, record.node_id)),
@@ -125,6 +127,7 @@ class MeshDeadLetters:
             lambda record: [JournalResult(record.node_id, cause="not_asked", detail=NOT_ASKED)],
         )
         results = [result for answer in answers for result in answer]
+
         # If there is a result for the requested node, the failures of other nodes do not matter.
         named = [result for result in results if result.node_id == node_id]
         failed = [
@@ -161,10 +164,10 @@ class MeshDeadLetters:
 
     async def _answer(self, reply_to: Outbox, request: AskDeadLetters) -> None:
         data = msgpack.encode(await self._act(reply_to.origin.node_id, request))
-        for at in range(0, len(data), PART_BYTES):
-            end = at + PART_BYTES
+        for start in range(0, len(data), PART_BYTES):
+            end = start + PART_BYTES
             if reply_to.closed is None:
-                reply_to.append_control(DeadLettersPart(request.ticket, [data[at:end]], is_last=end >= len(data)))
+                reply_to.append_control(DeadLettersPart(request.ticket, [data[start:end]], is_last=end >= len(data)))
 
     async def _act(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
         """Carry out a request on each journal for which this node answers."""
@@ -173,7 +176,8 @@ class MeshDeadLetters:
         results = []
         room = request.limit
         async with self._acting:
-            for name, path in (await in_thread(self._journals, request.node_id)).items():
+            journals = await in_thread(self._journals, request.node_id)
+            for name, path in journals.items():
                 try:
                     if path is None:
                         letters, count = await self._act_here(request)
@@ -190,7 +194,8 @@ class MeshDeadLetters:
                     continue
                 if count:
                     self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=count, outcome="done")
-                detail = INCOMPLETE_DETAIL if count < len(request.letters or letters) else ""
+                selected_count = len(request.letters or letters)
+                detail = INCOMPLETE_DETAIL if count < selected_count else ""
                 results.append(JournalResult(name, count, detail=detail))
         return results
 

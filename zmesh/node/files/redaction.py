@@ -174,26 +174,31 @@ def _clean_shard(
     item, all other nodes would take the item for deleted, and delete it too.
     """
     stored = shards.load_now(number)
+    # The new contents of each changed row, with None for a row to delete.
     rows: dict[str, bytes | None] = {}
     removed: list[Dot] = []
     keys = set()
     for row_key, blob in stored.items.items():
-        if not key_of_row(row_key) or may_read(key_of_row(row_key)):
+        key = key_of_row(row_key)
+        if not key or may_read(key):
             continue
         items = decode_items(blob)
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
         if staying:
-            keys.add(key_of_row(row_key))
+            keys.add(key)
             remaining.dots.setdefault(number, []).extend(item.dot for item in staying)
         if len(staying) < len(items):
             removed += (item.dot for item in items if elsewhere.covers(item.dot))
             rows[row_key] = encode_items(staying) if staying else None
     remaining.keys += len(keys)
+
+    # Store the changed rows together with the reduced context.
     if rows:
         context, last_counter, is_split = read_context(stored.context, stored.items)
         writers = {dot.replica_id: None for dot in removed} if is_split else None
         (change,) = changes_of({number: Commit((), context.without(removed), last_counter, writers)})
-        wait_for(partial(shards.store, [change._replace(items={**change.items, **rows})]))
+        change = change._replace(items={**change.items, **rows})
+        wait_for(partial(shards.store, [change]))
 
 
 def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:
@@ -229,7 +234,7 @@ class StoppedNodeCleaner:
         roles_of: Callable[[str, bytes], tuple[str, ...]],
         incidents: IncidentLog,
     ) -> None:
-        """``own`` is the name of this node, and ``directory`` is its directory."""
+        """Create the cleaner. ``own`` is the name of this node, and ``directory`` is its directory."""
         self._own = own
         self._state_host = state_host
         self._access = access
@@ -241,7 +246,7 @@ class StoppedNodeCleaner:
         self._rights_changed = asyncio.Event()
         # The next three caches are cleared when the rights change. The first is keyed by machine and roles.
         self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}
-        self._found: dict[StoppedNode, Forbidden] = {}
+        self._remaining_by_node: dict[StoppedNode, Forbidden] = {}
         # The writes that full replicas have stored, for each shard that has forbidden values.
         self._elsewhere: dict[int, CausalContext] = {}
         self._reported: dict[str, str] = {}
@@ -253,7 +258,7 @@ class StoppedNodeCleaner:
         while True:
             self._rights_changed.clear()
             self._rights = {}
-            self._found = {}
+            self._remaining_by_node = {}
             self._elsewhere = {}
             while not self._rights_changed.is_set():
                 policy = self._access.enforced
@@ -270,7 +275,7 @@ class StoppedNodeCleaner:
     async def _scan(self, policy: Policy) -> dict[str, str]:
         """Clean all stopped nodes. Return a description of each remaining problem, by node."""
         stopped = await in_thread(self._files.stopped, self._own)
-        self._found = {node: found for node, found in self._found.items() if node in stopped}
+        self._remaining_by_node = {node: found for node, found in self._remaining_by_node.items() if node in stopped}
         reasons = {}
         for node in stopped:
             may_read = await self._right_of(node, policy)
@@ -297,16 +302,19 @@ class StoppedNodeCleaner:
 
     async def _clean(self, node: StoppedNode, may_read: MayRead) -> Forbidden | None:
         """Clean a node's files if there is work. Return what remains, or None if the node has started."""
-        remaining = self._found.get(node) or await in_thread(self._files.clean, node, may_read, {})
+        # The first pass knows of no copies elsewhere, so it only finds the forbidden data.
+        remaining = self._remaining_by_node.get(node) or await in_thread(self._files.clean, node, may_read, {})
         if remaining is None:
             return None
         elsewhere = await self._query_full_replicas(remaining.dots) if remaining.dots else {}
-        is_removed = remaining.has_strong and await self._is_out_of_group(node.name)
-        is_stored = any(elsewhere[number].covers(dot) for number, dots in remaining.dots.items() for dot in dots)
-        if (is_stored or is_removed) and not self._rights_changed.is_set():
-            remaining = await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=is_removed)
+        may_erase_replica = remaining.has_strong and await self._is_out_of_group(node.name)
+        has_removable_values = any(
+            elsewhere[number].covers(dot) for number, dots in remaining.dots.items() for dot in dots
+        )
+        if (has_removable_values or may_erase_replica) and not self._rights_changed.is_set():
+            remaining = await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=may_erase_replica)
         if remaining is not None:
-            self._found[node] = remaining
+            self._remaining_by_node[node] = remaining
         return remaining
 
     async def _query_full_replicas(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:

@@ -1,0 +1,378 @@
+"""``HandshakeClient``: introduces this node to others, and decides which of them to admit.
+
+In a *handshake*, this node sends its certificate and addresses. The peer answers with a ``Welcome`` that has its own,
+or with a ``Rejection``. One such attempt is a *dial*. The decisions on when to dial are made, without I/O, in
+``zmesh/registry/protocol/handshake.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from zmesh.base.config import endpoint_of, timeout_scale_of
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import now_ms
+from zmesh.base.records import Contact, addresses_of, relays_of
+from zmesh.errors import ProtocolViolation
+from zmesh.node.control.context import ControlContext
+from zmesh.node.control.handshake.sockets import DialFailure, HandshakeSockets
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.protocol.codec import (
+    CONTROL_VERSION,
+    decode_answer,
+)
+from zmesh.registry.protocol.handshake import (
+    OWN_ADDRESS,
+    AdmissionDelay,
+    CloseDial,
+    DialEffect,
+    DialFailed,
+    Dialler,
+    DialSucceeded,
+    HandshakeMessage,
+    HandshakeRequest,
+    OpenDial,
+    Rejection,
+    SeedUnanswered,
+    Welcome,
+)
+from zmesh.security import (
+    CertificateRefused,
+    VerifiedCertificate,
+)
+from zmesh.transport.interfaces import ControlAddress
+from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
+
+_Address = tuple[str, int]
+
+LOOPBACK = "127.0.0.1"
+# After this many hang-ups in one dial, the address is reported as belonging to another mesh. Fewer hang-ups may come
+# from a node that has just stopped.
+FAILURES_REPORTED = 3
+_REFUSAL_REASONS = {
+    "duplicate_name": "a running node of the mesh already has this name: choose another",
+    "superseded": (
+        "a more recently started node with this name is in the mesh. If it is still running, rename one of the two. "
+        "If it has just stopped, this node retries automatically, and is admitted once the mesh notices"
+    ),
+}
+HAS_ENDED = (
+    "the mesh has a record of a later start of this node, so the clock may have been set back, or the key directory "
+    "restored. The node corrects this and retries automatically; with an older version of zmesh, wait ten minutes"
+)
+MAX_ASKED_AGAIN = 64
+
+
+class HandshakeClient:
+    """Performs this node's handshakes with other nodes. Only the control thread may use it.
+
+    The ``Dialler`` decides which addresses to dial and when, and ``HandshakeSockets`` connects to them. This class
+    verifies each answer, and passes the node and the route at which it answered to the ``MembershipDriver``. It also
+    decides about the requests that the ``HandshakeServer`` has verified (``accept``).
+
+    A machine that was offline may have missed revocations. So an ``AdmissionDelay`` holds back its first admissions,
+    which gives other nodes time to send their rulings.
+    """
+
+    def __init__(
+        self,
+        context: ControlContext,
+        membership: MembershipDriver,
+        *,
+        relays: RelayThread,
+        welcomed: Callable[[Welcome], None],
+        find_direct_path: Callable[[Contact], None],
+        is_informed: bool = True,
+    ) -> None:
+        """Create a client that has no dials yet.
+
+        ``is_informed`` means that this machine knows all revocations, because it was not offline.
+
+        ``find_direct_path`` searches a direct path to a node that is dialled through its relays.
+        """
+        self._relays = relays
+        self._welcomed = welcomed
+        self._find_direct_path = find_direct_path
+        self._admission_delay = AdmissionDelay(context.clock(), is_informed=is_informed)
+        # These welcomes wait for the admission delay, because their senders may have been revoked.
+        self._held_welcomes: list[tuple[int, _Address, Welcome]] = []
+        self._mesh_id = context.identity.mesh_id
+        self._verifier = context.verifier
+        self._membership = membership
+        self.allowed = context.allowed
+        self._incidents = context.incidents
+        self._clock = context.clock
+        timings = context.timings
+        self._dialler = Dialler(
+            timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
+        )
+        self._dials = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
+        # This counts, for each dial, how often the peer has closed the connection.
+        self._hang_ups: dict[int, int] = {}
+        # These addresses have just been reported as belonging to another mesh.
+        self._foreign: dict[str, None] = {}
+        # The nodes at these addresses have refused this node's incarnation.
+        self._to_ask_again: dict[tuple[str, int], None] = {}
+        # While a welcome is handled, this maps its sender's name to the verified and the encoded certificate.
+        self._verified: dict[str, tuple[VerifiedCertificate, bytes]] = {}
+        # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
+        self.stalled_seeds = frozenset[str]()
+        self.completed = 0
+
+    @property
+    def opened(self) -> int:
+        """The number of connections opened so far."""
+        return self._dials.opened
+
+    def answering(self) -> set[str]:
+        """Return the addresses at which a handshake is in progress and not overdue. This method is thread-safe."""
+        return self._dials.answering(self._dialler.is_overdue)
+
+    def is_answering(self, node_id: str) -> bool:
+        """Whether a dial to this node is connected, so that an answer may still come."""
+        return not set(self._dialler.dials_to(node_id)).isdisjoint(self._dials.connected())
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due, by this object's clock."""
+        return self._admission_delay.until if self._held_welcomes else self._dialler.next_deadline()
+
+    def handle_timeout(self) -> None:
+        self._retry_held()
+        connected = self._dials.connected()
+        for dial in connected:
+            self._dialler.explain(dial, DialFailure.SILENT.value)
+        self._perform(self._dialler.handle_timeout(self._clock(), connected))
+
+    def _add_rulings_from(self, node_id: str) -> None:
+        """Record that this node has all rulings that the other node has."""
+        should_retry = self._admission_delay.add_rulings_from(self._clock(), node_id)
+        if should_retry:
+            self._retry_held()
+
+    def _retry_held(self) -> None:
+        held = self._held_welcomes
+        self._held_welcomes = []
+        for dial, address, welcome in held:
+            if self._dialler.is_open(dial):
+                self._on_welcome(dial, address, welcome)
+
+    def introduce(self, contact: Contact) -> None:
+        """Connect to this node at all its addresses, or through all its relays."""
+        addresses = addresses_of(contact)
+        relays = relays_of(contact)
+        if contact.machine and contact.machine == self._membership.record.machine:
+            addresses.insert(0, (LOOPBACK, contact.introduction_port))
+        elif relays:
+            addresses = [relayed_address(contact, via) for via in relays]
+            self._find_direct_path(contact)
+            paths = [(host, port, self._relays.path_to(host)) for host, port in addresses]
+            self._membership.try_relays(contact, paths)
+        self._perform(self._dialler.dial_node(self._clock(), contact, addresses))
+
+    def reset(self) -> None:
+        """Restart all dials, because this node's network has changed."""
+        self._perform(self._dialler.reset(self._clock()))
+
+    def dial(self, host: str, port: int, *, persistent: bool) -> None:
+        """Connect to the node at this address."""
+        self._perform(self._dialler.dial_address(self._clock(), host, port, persistent=persistent))
+
+    def dial_any(self, addresses: Sequence[tuple[str, int]], *, persistent: bool) -> None:
+        """Connect to all these addresses, which are alternatives."""
+        for host, port in addresses:
+            self.dial(host, port, persistent=persistent)
+        if persistent:
+            self._dialler.group(addresses)
+
+    def forget(self, host: str, port: int) -> None:
+        """Stop connecting to this address."""
+        self._perform(self._dialler.forget_address(self._clock(), host, port))
+
+    def lost(self, node_id: str) -> None:
+        """Handle the death or departure of a member."""
+        self._perform(self._dialler.lost(self._clock(), node_id))
+
+    def close(self) -> None:
+        """Close all dials."""
+        self._dials.close_all()
+
+    def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
+        """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
+        contact = request.contact
+        refusal = self._membership.machine.refuses(contact)
+        if refusal == "self":
+            return Rejection("self", "that is this node's own address")
+        if refusal:
+            return self._reject(contact, refusal)
+        if request.rulings == self._membership.rulings.digest:
+            self._add_rulings_from(contact.node_id)
+        if self._admission_delay.must_wait(self._clock(), contact.node_id):
+            return None
+        self.allowed.admit(verified, request.certificate)
+        self.completed += 1
+        self._membership.greeted_by(contact)
+        return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
+
+    def _reject(self, contact: Contact, refusal: str) -> Rejection:
+        ended_in = self._membership.machine.ended_in(contact) if refusal == "superseded" else 0
+        why = HAS_ENDED if ended_in else _REFUSAL_REASONS[refusal]
+        who = f"node {contact.node_id}" if ended_in else f"a second node named {contact.node_id}"
+        self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
+        return Rejection(refusal, why, ended_in)
+
+    def ask_again(self) -> None:
+        """Repeat the refused handshakes, because this node has a greater incarnation now."""
+        addresses = self._to_ask_again
+        self._to_ask_again = {}
+        for host, port in addresses:
+            self.dial(host, port, persistent=False)
+
+    def request(self) -> HandshakeRequest:
+        """The message with which this node introduces itself."""
+        members = self._membership
+        return HandshakeRequest(
+            (CONTROL_VERSION,),
+            self._mesh_id,
+            members.record.certificate,
+            members.own_contact,
+            members.rulings.digest,
+        )
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def _on_answer(self, dial: int, address: tuple[str, int], frame: bytes) -> None:
+        if not self._dialler.is_open(dial):
+            return
+        try:
+            answer = decode_answer(frame)
+        except ProtocolViolation as violation:
+            self._refuse(dial, address, IncidentKind(violation.reason), str(violation))
+            return
+        if isinstance(answer, Welcome | Rejection) and answer.rulings:
+            self._membership.learn_rulings(answer.rulings)
+        if isinstance(answer, Welcome):
+            self._on_welcome(dial, address, answer)
+        elif isinstance(answer, Rejection) and answer.code == "self":
+            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+        elif isinstance(answer, Rejection) and answer.code == "superseded":
+            self._on_superseded(dial, address, answer)
+        elif isinstance(answer, Rejection):
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+        else:
+            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
+
+    def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
+        """Handle a peer that knows a higher incarnation of this node's name.
+
+        If that incarnation has ended, this node takes a greater one. Otherwise another node with our name is running.
+        """
+        if answer.incarnation and self._membership.superseded(answer.incarnation):
+            if len(self._to_ask_again) < MAX_ASKED_AGAIN:
+                self._to_ask_again[address] = None
+            self._perform(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
+        else:
+            # The other node may have ended just now, so the dialler treats this refusal as transient.
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+
+    def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
+        """Verify the node that has accepted this node's handshake. Then admit it, refuse it, or hold its welcome."""
+        contact = welcome.contact
+        try:
+            verified = self._verifier.verify(welcome.certificate, now_ms())
+            self.allowed.check_key(verified)
+        except CertificateRefused as refusal:
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
+            return
+        refused = self._membership.machine.refuses(contact)
+        if welcome.digest and verified.name == contact.node_id:
+            self._add_rulings_from(contact.node_id)
+        if verified.name != contact.node_id:
+            reason = f"the certificate is for {verified.name}, not {contact.node_id}"
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
+        elif refused == "self":
+            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+        elif refused == "superseded" and self._has_exited(contact):
+            self._perform(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
+        elif refused:
+            self._refuse(
+                dial, address, IncidentKind(refused), f"{contact.node_id}: {_REFUSAL_REASONS[refused]}", refused
+            )
+        elif self._admission_delay.must_wait(self._clock(), contact.node_id):
+            self._held_welcomes.append((dial, address, welcome))
+        else:
+            self._verified[contact.node_id] = (verified, welcome.certificate)
+            host, _ = address
+            self._perform(self._dialler.answered(self._clock(), dial, contact, host))
+            self._verified.clear()
+            self._welcomed(welcome)
+
+    def _has_exited(self, superseded: Contact) -> bool:
+        """Whether the process has exited since it sent its welcome, which is not worth an incident.
+
+        Either its ``Left`` has overtaken the welcome, or it ran on this machine, where a name has one holder at a time.
+        """
+        has_left = self._membership.machine.ended_in(superseded) == superseded.incarnation
+        return has_left or (bool(superseded.machine) and superseded.machine == self._membership.record.machine)
+
+    def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
+        where = shown_address(*address)
+        self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
+        self._perform(self._dialler.rejected(self._clock(), dial, code, reason))
+
+    def _on_unresolved(self, dial: int, reason: str) -> None:
+        self._perform(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
+
+    def _on_failure(self, dial: int, address: tuple[str, int], failure: DialFailure) -> None:
+        host, _ = address
+        if self._relays.path_to(host).relay:
+            # The relay has lost its connection to the node.
+            return
+        if failure is DialFailure.HUNG_UP:
+            self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
+            if self._hang_ups[dial] >= FAILURES_REPORTED:
+                where = endpoint_of(*address)
+                failure = DialFailure.FOREIGN
+                self._foreign[where] = None
+                reason = f"cannot join at {where}: {failure.value}"
+                self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
+        self._dialler.explain(dial, failure.value)
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def _perform(self, effects: list[DialEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case OpenDial(dial, host, port):
+                    self._dials.open(dial, host, port, self._relays.path_to(host))
+                case CloseDial(dial):
+                    self._hang_ups.pop(dial, None)
+                    self._dials.close(dial)
+                case DialSucceeded(contact, host, port):
+                    self._succeed(contact, host, port)
+                case DialFailed(node_id, reason):
+                    self._membership.handshake_failed(node_id, reason)
+                case SeedUnanswered(host, port, reason):
+                    self._report_unanswered_seed(host, port, reason)
+
+    def _report_unanswered_seed(self, host: str, port: int, reason: str) -> None:
+        where = endpoint_of(host, port)
+        self.stalled_seeds -= {where}
+        if reason == DialFailure.SILENT.value:
+            self.stalled_seeds |= {where}
+        if where in self._foreign:
+            # Do not report the same address a second time.
+            del self._foreign[where]
+        else:
+            reason = f"{where}: {reason}; retrying"
+            self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
+
+    def _succeed(self, contact: Contact, host: str, port: int) -> None:
+        verified, certificate = self._verified[contact.node_id]
+        self.stalled_seeds = frozenset()
+        self.completed += 1
+        # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
+        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
+        self._membership.introduced(verified, certificate, contact, route)
+        addresses = [(name, first_port) for name, first_port in addresses_of(contact) if not is_loopback(name)]
+        self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))
