@@ -31,6 +31,7 @@ class _ExecutorCall:
 
     call: Callable[[], object]
     executor: object
+    # The job that made the call, or None outside a job.
     job: object
     submitted_at: float
     abandoned_at: float | None = None
@@ -52,7 +53,7 @@ class AbandonedThreads:
     """Inspects the thread pools of a worker's functions, actors and subscribers, and the executors of its loop."""
 
     def __init__(self, network: AgentNetwork, internal: Executor) -> None:
-        """This wraps ``run_in_executor`` of the running loop. Create it before the user's code runs on the loop.
+        """Start tracking ``run_in_executor`` of the running loop. Do this before the user's code runs on the loop.
 
         The node's own work runs in ``internal``, so that it does not queue behind hung calls.
         """
@@ -65,12 +66,19 @@ class AbandonedThreads:
 
     def blocking(self, age_s: float) -> list[object]:
         """Return the calls that were abandoned at least ``age_s`` ago, and whose threads keep other work waiting."""
-        found = [each for pool in self._pools() if pool.waiting for each in pool.abandoned.items()]
-        for server in functions_of(self._network).servers if pools_with_abandoned_calls else ():
+        found: list[tuple[object, float]] = []
+        # Other work may wait for a thread of the same pool.
+        for pool in self._pools():
+            if pool.waiting:
+                found += pool.abandoned.items()
+
+        # It may also wait for the concurrency slot that an abandoned call still holds.
+        servers = functions_of(self._network).servers if pools_with_abandoned_calls else ()
+        for server in servers:
             if server.is_slot_awaited:
                 calls = (*server.threads.abandoned.items(), *server.step_threads.abandoned.items())
                 found += [(call, abandoned.since) for call, abandoned in calls if abandoned.holds_slot]
-        return [call for call, since in found if self._loop.time() - since >= age_s]
+        return [call for call, abandoned_at in found if self._loop.time() - abandoned_at >= age_s]
 
     def running(self) -> set[object]:
         """Return all abandoned calls whose threads still run."""
@@ -87,25 +95,35 @@ class AbandonedThreads:
             # A call that waits for a slot is not live itself. If the slot's holder is live, it is already counted.
             if server.slots is not None:
                 count -= server.slots.waiting_calls
-        return count > sum(len(pool.waiting) for pool in self._pools() if not pool.has_other_threads)
+        stuck = sum(len(pool.waiting) for pool in self._pools() if not pool.has_other_threads)
+        return count > stuck
 
     def _pools(self) -> Iterator[_Pool]:
         """Yield a snapshot of each pool with abandoned calls: first zmesh's thread pools, then the loop's executors."""
-        for pool in [each for each in pools_with_abandoned_calls if each.loop is self._loop]:
+        yield from self._thread_pools()
+        yield from self._executors()
+
+    def _thread_pools(self) -> Iterator[_Pool]:
+        own_pools = [pool for pool in pools_with_abandoned_calls if pool.loop is self._loop]
+        for pool in own_pools:
             queued = pool.queued()
             abandoned: dict[object, float] = {
-                call: each.since for call, each in pool.abandoned.items() if call not in queued
+                call: record.since for call, record in pool.abandoned.items() if call not in queued
             }
             waiting = {_job_of(call) or call for call in queued if call not in pool.abandoned}
-            yield _Pool(abandoned, waiting, pool.thread_count > len(abandoned))
+            yield _Pool(abandoned, waiting, has_other_threads=pool.thread_count > len(abandoned))
+
+    def _executors(self) -> Iterator[_Pool]:
         all_calls = list(self._executor_calls)
-        for executor in {each.executor for each in all_calls if each.abandoned_at is not None}:
-            calls = [each for each in all_calls if each.executor is executor]
+        affected_executors = {tracked.executor for tracked in all_calls if tracked.abandoned_at is not None}
+        for executor in affected_executors:
+            calls = [tracked for tracked in all_calls if tracked.executor is executor]
             overdue_at = self._loop.time() - QUEUED_S
+            queued = (tracked for tracked in calls if not tracked.has_started)
             yield _Pool(
-                {each.call: each.abandoned_at for each in calls if each.abandoned_at is not None},
-                {each.job or each for each in calls if not each.has_started and each.submitted_at < overdue_at},
-                any(each.has_started and each.abandoned_at is None for each in calls),
+                abandoned={tracked.call: tracked.abandoned_at for tracked in calls if tracked.abandoned_at is not None},
+                waiting={tracked.job or tracked for tracked in queued if tracked.submitted_at < overdue_at},
+                has_other_threads=any(tracked.has_started and tracked.abandoned_at is None for tracked in calls),
             )
 
     # -- executors -----------------------------------------------------------------------------------------------------

@@ -1,7 +1,9 @@
 """``FormerWorkers``: delivers the durable messages in the journals of workers that no longer run.
 
-Only a node with the journal's name can do that without changing the order and the ids of the messages. So a worker
-process without user code, the *delivery process*, runs under that name until the journal is empty.
+Each worker stores its durable messages in a journal under its own name. That name can fall out of use, for example
+when the node restarts with fewer workers. Only a node with the journal's name can deliver the messages without changing
+their order and their ids. So a worker process without user code, the *delivery process*, runs under that name until
+the journal is empty.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class FormerWorkers:
     """Runs a delivery process for each unused worker name of this node whose journal has messages."""
 
     def __init__(self, network: AgentNetwork, settings: NodeSettings, is_used: Callable[[str], bool]) -> None:
-        """``is_used`` returns whether a worker has a name, or is about to take it."""
+        """``is_used(name)`` returns whether a regular worker has that name, or is about to take it."""
         self._network = network
         self._settings = dataclasses.replace(settings, agent=(), worker_memory_limit=None)
         self._is_used = is_used
@@ -43,7 +45,7 @@ class FormerWorkers:
         self._incidents = node_of(network).plane.runtime.incidents
         self._deliveries: dict[str, asyncio.Task[None]] = {}
         # For each journal that was found empty, this dict has the result of ``_version_of`` at that time.
-        self._empty: dict[str, tuple[int, ...]] = {}
+        self._empty_versions: dict[str, tuple[int, ...]] = {}
         self.workers_changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -52,10 +54,10 @@ class FormerWorkers:
             while True:
                 self.workers_changed.clear()
                 journals = await asyncio.to_thread(self._keystore.journals)
-                own = self._network.node_id
-                unused = [name for name in journals if worker_number(own, name) and not self._is_used(name)]
+                own_workers = [name for name in journals if worker_number(self._network.node_id, name) > 0]
+                unused = [name for name in own_workers if not self._is_used(name)]
                 for name in unused:
-                    await self._check(name, journals[name])
+                    await self._deliver_if_needed(name, journals[name])
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.workers_changed.wait(), CHECK_S if unused else None)
         finally:
@@ -68,21 +70,23 @@ class FormerWorkers:
                 delivery.cancel()
             await asyncio.wait([delivery])
 
-    async def _check(self, name: str, path: Path) -> None:
+    async def _deliver_if_needed(self, name: str, path: Path) -> None:
         """Start a delivery process if the journal has messages, and no process has or needs its name."""
         if name in self._deliveries and not self._deliveries[name].done():
             return
         version = _version_of(path)
-        if self._empty.get(name) == version:
+        if self._empty_versions.get(name) == version:
             return
-        if any(node.node_id == name for node in await asyncio.to_thread(self._keystore.running)):
+        running_nodes = await asyncio.to_thread(self._keystore.running)
+        if any(node.node_id == name for node in running_nodes):
             return
         if not await asyncio.to_thread(holds_messages, path, with_received=True):
-            self._empty[name] = version
+            self._empty_versions[name] = version
         elif not self._is_used(name):
             self._deliveries[name] = asyncio.ensure_future(self._deliver(name, path))
 
     async def _deliver(self, name: str, path: Path) -> None:
+        """Run one delivery process, and report an incident for as long as it is overdue."""
         reason = (
             f"the former worker {name} has durable messages that cannot be delivered yet: start their receivers. "
             f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send"
@@ -99,11 +103,14 @@ class FormerWorkers:
             self._incidents.end(IncidentKind.MESSAGES_ELSEWHERE, source=name)
 
     async def _run_process(self, name: str, pid_file: Path) -> WorkerProcess:
+        """Run a delivery process until it exits. Other commands find it by ``pid_file``, in order to stop it."""
         settings = worker_settings(self._network, self._settings, name)
         _, _, label = name.partition("/")
-        load = Load(settings, label, shares_prompt=False, directory=WorkingDirectory(b"", b""))
-        process = WorkerProcess(0, name, load)
-        fork_server = ForkServer(seed_of(node_of(self._network).home.identity.gate_public), None)
+        # The process imports no user code, so it needs no working directory. It has no number in the pool either.
+        load = Load(settings, label, shares_prompt=False, directory=WorkingDirectory(resolved=b"", linked=b""))
+        process = WorkerProcess(number=0, name=name, load=load)
+        hash_seed = seed_of(node_of(self._network).home.identity.gate_public)
+        fork_server = ForkServer(hash_seed, prompt=None)
         watching = asyncio.ensure_future(process.watch(fork_server))
         try:
             with contextlib.suppress(WorkerFailed):

@@ -4,6 +4,9 @@ The supervisor directs this *handover* if it has exactly one worker. It orders f
 the new one subscribes, the old one releases its subscription, and the new one resumes. The events that the old
 subscriber has not handled, its *remainder*, are passed to the new one. ``zmesh/topics/handover.py`` performs the steps.
 
+A subscriber *follows state* if it has the option ``last_values`` or ``newest``. Such a subscriber is moved earlier than
+the others, by ``hand_over_state``.
+
 If the two workers cannot run at the same time, ``TemporarySubscribers`` collects the events in between.
 """
 
@@ -21,13 +24,14 @@ from zmesh.tools.workers.channel import HandOver
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.handover import Handover, HandoverStep, Remainder, TemporarySubscriber, follows_state
 
-Subscriptions = Mapping[str, SubscribeOptions]  # by the name of the subscriber
+# The options of each subscriber, by the subscriber's name.
+Subscriptions = Mapping[str, SubscribeOptions]
 
 STARTUP_S: Final = 86_400.0  # A worker answers its first order after its startup code, which may take very long.
 
 
 class Subscribers(Protocol):
-    """The subscribers of a worker, or their temporary subscribers."""
+    """One side of a handover: a ``WorkerProcess``, or the ``TemporarySubscribers`` that stand in for one."""
 
     @property
     def subscriptions(self) -> Subscriptions: ...
@@ -35,7 +39,8 @@ class Subscribers(Protocol):
     @property
     def is_serving(self) -> bool: ...
 
-    async def perform(self, order: HandOver) -> dict[str, Remainder]: ...
+    async def perform(self, order: HandOver) -> dict[str, Remainder]:
+        """Perform one step. Return a remainder for each named subscriber, or nothing if the worker did not answer."""
 
 
 class TemporarySubscribers:
@@ -44,15 +49,23 @@ class TemporarySubscribers:
     is_serving = True
 
     def __init__(self, network: AgentNetwork, subscriptions: Subscriptions) -> None:
-        self.subscriptions = {name: each for name, each in subscriptions.items() if not follows_state(each)}
+        self.subscriptions = {name: options for name, options in subscriptions.items() if not follows_state(options)}
         self._node = node_of(network)
-        self._temporary = {name: TemporarySubscriber(each) for name, each in self.subscriptions.items()}
+        self._temporary = {name: TemporarySubscriber(options) for name, options in self.subscriptions.items()}
         self._agents: list[Agent] = []
 
     async def start(self) -> None:
         """Register the temporary subscribers. Those that the policy refuses are left out."""
         for name, temporary in self._temporary.items():
-            agent = self._node.agent_manager.register(None, (), temporary.keep, {"name": name}, None, 1, concurrency=1)
+            agent = self._node.agent_manager.register(
+                agent_id=None,
+                capabilities=(),
+                handler=temporary.keep,
+                metadata={"name": name},
+                health=None,
+                weight=1,
+                concurrency=1,
+            )
             self._agents.append(agent)
             try:
                 await temporary.start(self._node, agent)
@@ -68,78 +81,122 @@ class TemporarySubscribers:
 
 async def perform(handovers: Mapping[str, Handover], order: HandOver) -> dict[str, Remainder]:
     """Perform one step for all subscribers that the order names, and return their remainders by name."""
-    steps = (handovers[name].perform(order.step, each, order.timeout_s) for name, each in order.remainders.items())
+    steps = (
+        handovers[name].perform(order.step, remainder, order.timeout_s) for name, remainder in order.remainders.items()
+    )
     return dict(zip(order.remainders, await asyncio.gather(*steps), strict=True))
 
 
 def predecessors(old: Subscriptions, new: Subscriptions) -> dict[str, str]:
-    """Map each new subscriber to the old one that it replaces.
+    """Map the name of each new subscriber to the name of the old one that it replaces, if there is one."""
+    matches = {name: name for name in new if name in old and follows_state(old[name]) == follows_state(new[name])}
+    _match_renamed(old, new, matches)
+    _match_changed_patterns(old, new, matches)
+    return matches
 
-    Subscribers are matched by name first, and then by equal options, which finds renamed ones. Of the rest, two durable
-    subscribers match if they have the same queue name and overlapping patterns, and neither has another such match.
-    """
-    found = {name: name for name in new if name in old and follows_state(old[name]) == follows_state(new[name])}
-    for name, subscription in new.items():
-        renamed = (each for each in old if each not in found.values() and old[each] == subscription)
-        if name not in found and (former := next(renamed, None)) is not None:
-            found[name] = former
-    pairs = [
-        (name, former)
-        for name in new.keys() - found.keys()
-        for former in old.keys() - found.values()
-        if _may_replace_group(old[former], new[name])
+
+def _match_renamed(old: Subscriptions, new: Subscriptions, matches: dict[str, str]) -> None:
+    """Add to ``matches`` the subscribers that have a new name, but the same options."""
+    for new_name, options in new.items():
+        if new_name in matches:
+            continue
+        for old_name in old:
+            if old_name not in matches.values() and old[old_name] == options:
+                matches[new_name] = old_name
+                break
+
+
+def _match_changed_patterns(old: Subscriptions, new: Subscriptions, matches: dict[str, str]) -> None:
+    """Add to ``matches`` the durable subscribers whose options have changed too, unless the match is ambiguous."""
+    candidates = [
+        (new_name, old_name)
+        for new_name in new.keys() - matches.keys()
+        for old_name in old.keys() - matches.values()
+        if _may_replace_group(old[old_name], new[new_name])
     ]
-    for name, former in pairs:
-        if sum(1 for each in pairs if each[0] == name or each[1] == former) == 1:
-            found[name] = former
-    return found
+    new_names = [new_name for new_name, _ in candidates]
+    old_names = [old_name for _, old_name in candidates]
+    for new_name, old_name in candidates:
+        if new_names.count(new_name) == 1 and old_names.count(old_name) == 1:
+            matches[new_name] = old_name
 
 
 def _may_replace_group(old: SubscribeOptions, new: SubscribeOptions) -> bool:
+    """Whether both are durable queue groups with the same name, and with patterns that overlap."""
     return old.durable and new.durable and old.queue == new.queue and overlaps(old.topic, new.topic)
 
 
 def former_patterns(running: Iterable[Subscriptions], new: Subscriptions) -> dict[str, str]:
     """Map each new subscriber to the pattern of the durable queue group that it replaces in the running workers."""
-    continued = {(each.topic, each.queue) for each in new.values()}
-    return {
-        name: old[former].topic
-        for old in running
-        for name, former in predecessors(old, new).items()
-        if _may_replace_group(old[former], new[name]) and (old[former].topic, old[former].queue) not in continued
-    }
+    current_groups = {(options.topic, options.queue) for options in new.values()}
+    patterns = {}
+    for old in running:
+        for new_name, old_name in predecessors(old, new).items():
+            previous = old[old_name]
+            is_still_used = (previous.topic, previous.queue) in current_groups
+            if _may_replace_group(previous, new[new_name]) and not is_still_used:
+                patterns[new_name] = previous.topic
+    return patterns
 
 
 async def hand_over_state(old: Subscribers, new: Subscribers, timeout_s: float) -> None:
-    """Hand over the subscribers that *follow state*, as soon as the new worker has started.
+    """Hand over the subscribers that follow state, as soon as the new worker has started.
 
-    Such a subscriber has ``last_values`` or ``newest``. It cannot wait for ``hand_over``, because the new worker's
-    calls and health checks may need its values.
+    They cannot wait for ``hand_over``, because the new worker's calls and health checks may need their values.
     """
-    names = predecessors(old.subscriptions, new.subscriptions)
-    names = {name: former for name, former in names.items() if follows_state(new.subscriptions[name])}
-    if names and await new.perform(HandOver(HandoverStep.SUBSCRIBE, {name: Remainder() for name in names}, STARTUP_S)):
-        remainders = {name: Remainder() for name in names.values()}
-        remainders |= await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
-        await new.perform(HandOver(HandoverStep.RESUME, {name: remainders[names[name]] for name in names}, timeout_s))
+    matches = {
+        new_name: old_name
+        for new_name, old_name in predecessors(old.subscriptions, new.subscriptions).items()
+        if follows_state(new.subscriptions[new_name])
+    }
+    if not matches:
+        return
+
+    answer = await new.perform(HandOver(HandoverStep.SUBSCRIBE, _empty_remainders(matches.keys()), STARTUP_S))
+    if not answer:
+        # The new worker has failed to start, so the old one keeps its subscriptions.
+        return
+
+    remainders = _empty_remainders(matches.values())
+    remainders |= await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
+    await new.perform(HandOver(HandoverStep.RESUME, _by_new_name(remainders, matches), timeout_s))
 
 
 async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeout_s: float) -> None:
-    """Move the subscriptions. Publishers learn of a change within ``settling_s``. Running events get ``timeout_s``."""
-    names = predecessors(old.subscriptions, new.subscriptions)
-    if not names:
+    """Move the subscriptions from ``old`` to ``new``, in the four steps that the module describes.
+
+    ``settling_s`` is the time that publishers need to learn of a changed subscription. ``timeout_s`` is how long the
+    old subscribers may take to finish the events that they are handling.
+    """
+    matches = predecessors(old.subscriptions, new.subscriptions)
+    if not matches:
         return
-    remainders = {name: Remainder() for name in names.values()}
+
+    remainders = _empty_remainders(matches.values())
     await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
-    # A publisher that still preferred the old member of a queue group would alternate between the two.
+    # Wait until the publishers to a queue group know of the pause. Otherwise, they would alternate between the old and
+    # the new member.
     if any(old.subscriptions[name].queue is not None for name in remainders):
         await asyncio.sleep(settling_s)
-    await new.perform(HandOver(HandoverStep.SUBSCRIBE, {name: Remainder() for name in names}, timeout_s))
+
+    await new.perform(HandOver(HandoverStep.SUBSCRIBE, _empty_remainders(matches.keys()), timeout_s))
     await asyncio.sleep(settling_s)
+
     if new.is_serving:
         remainders |= await old.perform(HandOver(HandoverStep.RELEASE, remainders, timeout_s))
-    # If the new worker has failed, even during the release, the old one continues.
-    if not new.is_serving:
-        await old.perform(HandOver(HandoverStep.RESUME, remainders, timeout_s))
+
+    # Check again, because the new worker may have failed during the release. If it has, the old one continues.
+    if new.is_serving:
+        await new.perform(HandOver(HandoverStep.RESUME, _by_new_name(remainders, matches), timeout_s))
     else:
-        await new.perform(HandOver(HandoverStep.RESUME, {name: remainders[names[name]] for name in names}, timeout_s))
+        await old.perform(HandOver(HandoverStep.RESUME, remainders, timeout_s))
+
+
+def _empty_remainders(names: Iterable[str]) -> dict[str, Remainder]:
+    """Name the subscribers that take part in a step, without passing any events to them."""
+    return {name: Remainder() for name in names}
+
+
+def _by_new_name(remainders: Mapping[str, Remainder], matches: Mapping[str, str]) -> dict[str, Remainder]:
+    """Give each new subscriber the remainder of the old one that it replaces."""
+    return {new_name: remainders[old_name] for new_name, old_name in matches.items()}

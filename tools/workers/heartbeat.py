@@ -54,7 +54,11 @@ def open_heartbeat_file() -> int:
 
 
 class WorkerWatchdog(HangWatchdog):
-    """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
+    """Writes a worker's heartbeat, and reports hung threads and excess memory to the supervisor.
+
+    The base class calls ``_tick`` periodically on the event loop, and ``_enforce`` on the node's control thread while
+    the loop is blocked. Unlike the base class, this watchdog sends no signal itself: the supervisor decides that.
+    """
 
     _fallback_limit_s = MAX_BLOCK_S
     _uses_kernel_timer = False
@@ -72,31 +76,46 @@ class WorkerWatchdog(HangWatchdog):
         self._memory_limit = settings.worker_memory_limit
         self._send = send
         self._threads = threads
-        self.culprits: set[object] = set()  # the abandoned calls that have kept other work waiting
+        # The abandoned calls that have kept other work waiting. The set is empty until one has been reported.
+        self.culprits: set[object] = set()
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        if self._memory_limit and (used := resident_bytes()) > self._memory_limit:
-            self._memory_limit = 2 * used
-            advice = "It is only replaced at twice that size: raise --worker-memory-limit"
-            _log.warning("this worker starts with %d MiB, which is above its limit. %s", used // MIB, advice)
+        self._raise_unreachable_memory_limit()
         with super().watching():
             faulthandler.register(HANG_SIGNAL, self._file, chain=True)
             try:
                 yield
             finally:
                 os.pwrite(self._file, TIMESTAMP.pack(0.0), LOOP_OFFSET)
-                if self._threads.running():  # Shutdown code may need the default executor, and asyncio waits for it.
+                # Abandoned threads may occupy the default executor. Replace it, because shutdown code may need a free
+                # thread, and because asyncio would wait for those threads at the exit.
+                if self._threads.running():
                     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
+    def _raise_unreachable_memory_limit(self) -> None:
+        """Raise a limit that the worker exceeds from the start, because each replacement would exceed it too."""
+        if not self._memory_limit:
+            return
+        used = resident_bytes()
+        if used > self._memory_limit:
+            self._memory_limit = 2 * used
+            advice = "It is only replaced at twice that size: raise --worker-memory-limit"
+            _log.warning("this worker starts with %d MiB, which is above its limit. %s", used // MIB, advice)
+
     def _tick(self, now: float) -> float:
+        """Write the heartbeat, and check the memory and the threads. Returns the time of the next tick."""
         self._begin_interval()
         os.pwrite(self._file, TIMESTAMP.pack(self._ticked_at) + TIMESTAMP.pack(self._spared_until), LOOP_OFFSET)
-        if self._memory_limit and (used := resident_bytes()) > self._memory_limit:
-            self._send(
-                encode(Unhealthy(f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB"))
-            )
-        if self._timeout_s and self._spared_until != inf:
+
+        if self._memory_limit:
+            used = resident_bytes()
+            if used > self._memory_limit:
+                reason = f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB"
+                self._send(encode(Unhealthy(reason)))
+
+        is_debugging = self._spared_until == inf
+        if self._timeout_s and not is_debugging:
             self._check_threads()
         return self._timers.next_idle_check(now)
 
@@ -108,8 +127,13 @@ class WorkerWatchdog(HangWatchdog):
         if self.culprits or not blocking:
             self.culprits.update(blocking)
             return
-        for stack in map(source_lines, call_stacks(lambda call: any(call is each for each in blocking))):
-            if self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack):
+
+        def is_blocking(call: object) -> bool:
+            return any(call is other for other in blocking)
+
+        for stack in map(source_lines, call_stacks(is_blocking)):
+            is_in_debugger = any(file.endswith(DEBUGGER_FILES) for file, *_ in stack)
+            if self._is_strict or not is_in_debugger:
                 reason = (
                     f"has a thread that keeps other work waiting {limit_s:g} s after its call or job timed out or was "
                     "cancelled"
@@ -123,4 +147,5 @@ class WorkerWatchdog(HangWatchdog):
         os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)
 
     def _is_due(self) -> bool:
-        return time.monotonic() - self._ticked_at > self._timers.idle_interval_s  # The loop may have just recovered.
+        """Whether the loop is still blocked when the signal arrives. It may have recovered in the meantime."""
+        return time.monotonic() - self._ticked_at > self._timers.idle_interval_s

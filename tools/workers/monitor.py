@@ -1,4 +1,12 @@
-"""``HangMonitor``: notices that a worker's heartbeat has stopped, finds the cause, and ends the hang."""
+"""``HangMonitor``: notices that a worker's heartbeat has stopped, finds the cause, and ends the hang.
+
+A worker's event loop regularly writes a timestamp, its *tick*, to a file that the supervisor reads (``heartbeat.py``).
+The ticks stop if code blocks the loop's own thread, or if another thread holds the GIL. The monitor tries to identify
+that thread, so that only the job that it runs is blamed for the hang.
+
+A blocked worker is *spared*, that is, left alone, while the blocking call or job is within its own time limit, or while
+a debugger is active.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +71,12 @@ class HangMonitor:
         self._node = node_of(network)
         self._timers = self._node.plane.runtime.timers
         self._worker = worker
-        self._last_tick = self._checked_at = self._silent_s = self._stopping_s = 0.0
+        self._checked_at = 0.0
+        # The tick that the previous check has read, and for how long it has not changed.
+        self._last_tick = 0.0
+        self._silent_s = 0.0
+        # How long ago the worker was asked to stop.
+        self._stopping_s = 0.0
         self._is_hung = asyncio.Event()
 
     async def run(self, report: Callable[[WorkerProcess, Unhealthy], None]) -> None:
@@ -74,10 +87,13 @@ class HangMonitor:
                 await self._is_hung.wait()
                 last_tick = self._last_tick
                 hang = await self._interrupt()
-                report(self._worker, Unhealthy(hang.reason, hang.stack))
-                if self._worker.timestamp(LOOP_OFFSET) == last_tick:
+                unhealthy = Unhealthy(hang.reason, hang.stack)
+                report(self._worker, unhealthy)
+                is_still_blocked = self._worker.timestamp(LOOP_OFFSET) == last_tick
+                if is_still_blocked:
                     return await self._kill(hang)
-                self._worker.receive(Unhealthy(hang.reason, hang.stack))
+                # The loop runs again. Continue as if the worker itself had asked to be replaced.
+                self._worker.receive(unhealthy)
                 self._is_hung.clear()
         finally:
             self._timers.remove(self._check)
@@ -87,20 +103,32 @@ class HangMonitor:
         # Cap the elapsed time: a longer gap means that the supervisor was suspended, and probably the worker too.
         elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
         self._checked_at = now
+
+        # The tick is 0 during startup and shutdown code, which may block the loop.
         tick = self._worker.timestamp(LOOP_OFFSET)
-        self._silent_s = self._silent_s + elapsed_s if tick and tick == self._last_tick else 0.0
+        if tick and tick == self._last_tick:
+            self._silent_s += elapsed_s
+        else:
+            self._silent_s = 0.0
         self._last_tick = tick
         if self._silent_s >= BLOCKED_CHECKS * self._timers.idle_interval_s:
             self._worker.stalled_tick = tick
         if self._worker.is_stopping:
             self._stopping_s += elapsed_s
+
         config = self._node.config
         spared_until = self._worker.timestamp(SPARED_OFFSET)
-        excess_s = self._silent_s - config.hang_timeout_s
-        is_late = (excess_s >= 0 and now >= spared_until) or self._stopping_s >= config.grace_period_s + LATE_STOP_S
+        is_spared = now < spared_until
+        is_debugging = spared_until == inf
+        overdue_s = self._silent_s - config.hang_timeout_s
+        has_just_timed_out = 0 <= overdue_s < self._timers.idle_interval_s
+        is_silent_too_long = overdue_s >= 0 and not is_spared
+        is_stopping_too_long = self._stopping_s >= config.grace_period_s + LATE_STOP_S
+        is_late = is_silent_too_long or is_stopping_too_long
+        # A timeout of 0 turns hang detection off.
         if config.hang_timeout_s and is_late and not self._worker.is_answering:
             self._is_hung.set()
-        elif 0 <= excess_s < self._timers.idle_interval_s and now < spared_until < inf:
+        elif has_just_timed_out and is_spared and not is_debugging:
             self._on_spared()
         return self._timers.next_idle_check(now)
 
@@ -108,25 +136,55 @@ class HangMonitor:
         """Signal the thread that probably blocks the worker, and find the suspected code and jobs in the stack dump."""
         worker = self._worker
         reason = f"did not answer for {self._silent_s:.0f} s (see --hang-timeout-s)"
-        is_gil_free = time.monotonic() - self._worker.timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s
-        thread = worker.pid if is_gil_free else await _computing_thread(worker.pid)
-        before = _lock_waits(worker.pid)
+        thread = await self._blocking_thread()
+        waits_before = _lock_waits(worker.pid)
         dump = await self._signal([thread or worker.pid], INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(dump, is_thread_known=thread is not None)
         # If it is unclear which thread holds the GIL, rule out the threads that are waiting for the GIL.
         if len(stacks) > 1 and not worker.is_answering:
-            waiters = [each for each, n in _lock_waits(worker.pid).items() if n - before.get(each, n) >= GIL_WAKEUPS]
-            names = re.findall(rb"Current thread( 0x\w+ )", await self._signal(waiters, INTERRUPT_TIMEOUT_S / 2))
-            stacks = suspect_stacks(dump, names, is_thread_known=False) or stacks
-        labels = (read_label(name) for stack in stacks for _, _, name, _ in stack)
+            waiters = await self._gil_waiters(waits_before)
+            stacks = suspect_stacks(dump, waiters, is_thread_known=False) or stacks
+
+        # The stack of a job has a frame whose function name is a label that identifies the job.
+        labels = (read_label(function) for stack in stacks for _, _, function, _ in stack)
         suspects = {label.uid: label.policy for label in labels if label}
-        return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
+        return Hang(
+            node_id=worker.name,
+            at_ms=now_ms(),
+            reason=reason,
+            stack="\n".join(map(format_stack, stacks)),
+            suspects=suspects,
+            is_certain=len(stacks) == 1,
+        )
+
+    async def _blocking_thread(self) -> int | None:
+        """Return the id of the thread that keeps the worker's event loop from running, or None if that is unclear."""
+        control_silent_s = time.monotonic() - self._worker.timestamp(CONTROL_OFFSET)
+        if control_silent_s < 2 * self._timers.idle_interval_s:
+            # The worker's control thread still runs, so the GIL is free, and the loop's own thread is blocked. That is
+            # the main thread, whose id equals the process id.
+            return self._worker.pid
+        return await _computing_thread(self._worker.pid)
+
+    async def _gil_waiters(self, waits_before: dict[int, int]) -> list[bytes]:
+        """Find the threads that wait for the GIL, and return the ids that they have in a stack dump.
+
+        ``waits_before`` is an earlier result of ``_lock_waits``. A dump does not use the kernel's thread ids, so each
+        waiting thread is signalled, and thereby identifies itself as the "Current thread" of a new dump.
+        """
+        waiters = []
+        for thread, waits in _lock_waits(self._worker.pid).items():
+            if thread in waits_before and waits - waits_before[thread] >= GIL_WAKEUPS:
+                waiters.append(thread)
+        dumps = await self._signal(waiters, INTERRUPT_TIMEOUT_S / 2)
+        return re.findall(rb"Current thread( 0x\w+ )", dumps)
 
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
         """Signal each of ``threads`` in turn, and return the stack dumps that the worker writes in response.
 
         Each dump shows all threads, and labels the thread that received the signal "Current thread".
         """
+        # A worker has this file until it exits, and then its monitor is cancelled.
         file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:
@@ -153,7 +211,8 @@ async def _computing_thread(pid: int) -> int | None:
     """
     before = thread_cpu_ticks(pid)
     await asyncio.sleep(CPU_SAMPLE_S)
-    busy = [each for each, ticks in thread_cpu_ticks(pid).items() if ticks - before.get(each, 0) >= COMPUTING_TICKS]
+    after = thread_cpu_ticks(pid)
+    busy = [thread for thread, ticks in after.items() if ticks - before.get(thread, 0) >= COMPUTING_TICKS]
     return busy[0] if len(busy) == 1 else None
 
 
@@ -166,8 +225,11 @@ def _lock_waits(pid: int) -> dict[int, int]:
     with contextlib.suppress(OSError, IndexError):
         for thread in (PROC / f"{pid}/task").iterdir():
             # ``wchan`` names the kernel function that a thread sleeps in, and is "0" for a running thread.
-            if (reason := (thread / "wchan").read_text()) == "0" or "futex" in reason:
-                waits[int(thread.name)] = int((thread / "status").read_bytes().split(b"\nvoluntary")[1].split()[1])
+            sleeps_in = (thread / "wchan").read_text()
+            if sleeps_in == "0" or "futex" in sleeps_in:
+                status = (thread / "status").read_bytes()
+                switches = re.findall(rb"\nvoluntary_ctxt_switches:\s+(\d+)", status)[0]
+                waits[int(thread.name)] = int(switches)
     return waits
 
 
@@ -178,11 +240,21 @@ def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_kn
     thread that might hold the GIL. ``waiters`` has the ids of threads to rule out, because they wait for the GIL.
     """
     stacks = []
-    for thread in dump.decode("unicode_escape", errors="replace").split("\n\n"):
-        frames = re.findall(r'File "(.*)", line (\d+) in (.*)', thread)[::-1]
-        is_active = any(is_user_file(file) for file, _, _ in frames) and not frames[-1][0].endswith(WAITING_FILES)
-        is_waiter = any(name.decode() in thread for name in waiters)
-        if thread.startswith("Current thread") if is_thread_known else is_active and not is_waiter:
+    # The dump has one paragraph for each thread, which lists the innermost frame first.
+    for paragraph in dump.decode("unicode_escape", errors="replace").split("\n\n"):
+        frames = re.findall(r'File "(.*)", line (\d+) in (.*)', paragraph)
+        frames.reverse()
+        if is_thread_known:
+            is_suspect = paragraph.startswith("Current thread")
+        else:
+            is_waiter = any(thread_id.decode() in paragraph for thread_id in waiters)
+            is_suspect = _is_running_user_code([file for file, _, _ in frames]) and not is_waiter
+        if is_suspect:
             linecache.checkcache()
             stacks.append([(file, int(line), name, linecache.getline(file, int(line))) for file, line, name in frames])
     return stacks
+
+
+def _is_running_user_code(files: list[str]) -> bool:
+    """Whether a stack with these files, the innermost last, is in the user's code and is not known to be waiting."""
+    return any(is_user_file(file) for file in files) and not files[-1].endswith(WAITING_FILES)

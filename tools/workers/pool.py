@@ -59,7 +59,11 @@ class WorkerPool:
         *,
         prompt: socket.socket | None,
     ) -> None:
-        """If the node shows a prompt, ``prompt`` is the socket on which the workers' debuggers ask it for lines."""
+        """Create an empty pool.
+
+        ``echo`` is the node's built-in agent. Its metadata tells callers on all nodes when to wait for new workers.
+        If the node shows a prompt, ``prompt`` is the socket on which the workers' debuggers ask it for lines.
+        """
         self._network = network
         self._echo = echo
         self._directory = WorkingDirectory.find()
@@ -82,6 +86,7 @@ class WorkerPool:
         # Whether any worker has ever imported the user's code successfully.
         self.has_loaded = False
         self.last_traceback = ""
+        # Registering returns whether the node is already being drained.
         self._is_drained = add_drainable(network.coordinator, self)
 
     @property
@@ -101,6 +106,7 @@ class WorkerPool:
     # -- starting ------------------------------------------------------------------------------------------------------
 
     def spawn(self, number: int) -> WorkerProcess:
+        """Fork a worker, which imports the user's code and then waits for ``start``."""
         name = f"{self.prefix}{number}"
         settings = worker_settings(self._network, self._settings, name)
         _, _, label = name.partition("/")
@@ -126,7 +132,7 @@ class WorkerPool:
         """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``.
 
         Subscribers that replace those of ``predecessor`` handle no events until ``hand_over`` is called.
-        ``hand_over_state`` describes the exception.
+        Only those that follow state, with ``last_values`` or ``newest``, are handed over here already.
         """
         await worker.wait_until_loaded()
         self.has_loaded = True
@@ -142,6 +148,7 @@ class WorkerPool:
         self.report("worker_started", worker, "is ready")
 
     async def wait_until_announced(self, worker: WorkerProcess, *, must_be_healthy: bool) -> None:
+        """Wait until this node's registry lists the worker's agents. Raises ``WorkerFailed`` if the worker exits."""
         ready = await worker.wait_until_ready()
         announcing = asyncio.ensure_future(self._wait_for_agents(worker, ready, must_be_healthy=must_be_healthy))
         exiting = asyncio.ensure_future(worker.wait_until_exited())
@@ -180,11 +187,12 @@ class WorkerPool:
         await self._fork_server.close()
 
     async def stop_for_reload(self, worker: WorkerProcess) -> None:
+        """Stop a worker quickly for ``--reload``: first gracefully, then without the grace period, then by force."""
         worker.request_stop()
         await asyncio.sleep(RELOAD_GRACE_S)
         worker.request_stop(skips_grace_period=True)
         await worker.wait_for_quick_exit(node_of(self._network).plane.runtime.with_min_wait(RELOAD_STEP_S))
-        await self._await_exit(worker, 0, "delayed the reload: killed")
+        await self._await_exit(worker, timeout_s=0, kill_reason="delayed the reload: killed")
         # Until the mesh has removed a killed worker, it would mistake the successor's traffic for the old worker's.
         table = self._network.registry.table
         if listed := table.nodes.get(worker.name):
@@ -201,6 +209,7 @@ class WorkerPool:
         await self._await_exit(worker, timeout_s, f"did not stop within {timeout_s:g} s: killed")
 
     async def _await_exit(self, worker: WorkerProcess, timeout_s: float, kill_reason: str) -> None:
+        """Wait for a worker's exit, kill it after ``timeout_s``, and log the outcome."""
         if await worker.kill_after(timeout_s):
             self.report("worker_stopped", worker, kill_reason, logging.WARNING, reason=kill_reason)
         elif worker.ready is not None and worker.has_failed:
@@ -216,10 +225,12 @@ class WorkerPool:
         self._log.event(Report(event, [f"{worker.name} (pid {worker.pid}) {text}"], fields), level)
 
     def report_unhealthy(self, worker: WorkerProcess, unhealthy: Unhealthy) -> None:
+        """Mark and log a worker as unhealthy. If no healthy one is left, make callers wait for its successor."""
         self.unhealthy.add(worker)
-        is_last = not any(other.is_answering and other not in self.unhealthy for other in self.serving)
-        if is_last and worker in self.current.values() and not self._stop.is_set:
-            self._echo.metadata[RELOADING_KEY] = self.prefix  # Callers wait for the successor.
+        has_healthy_worker = any(other.is_answering and other not in self.unhealthy for other in self.serving)
+        will_be_replaced = worker in self.current.values() and not self._stop.is_set
+        if will_be_replaced and not has_healthy_worker:
+            self._echo.metadata[RELOADING_KEY] = self.prefix
         text = f"{unhealthy.reason}; replacing it"
         self.report("worker_unhealthy", worker, text, logging.ERROR, reason=unhealthy.reason, stack=unhealthy.stack)
         if unhealthy.stack:

@@ -52,6 +52,8 @@ class ForkServer:
         with theirs:
             try:
                 files = [heartbeat_file] if self._prompt is None else [heartbeat_file, self._prompt.fileno()]
+                # The files wait in the channel until the worker reads them. The channel's other end goes to the fork
+                # server. Descriptors cannot be sent without data, so each message has one arbitrary byte.
                 socket.send_fds(ours, [b"p"], files)
                 socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
             except OSError:
@@ -86,6 +88,10 @@ class WorkerProcess:
 
     The worker reports its progress in messages (see ``channel.py``). ``watch`` must run for its whole life: it copies
     each message into the fields of this object, and wakes the ``wait_...`` methods. All waits end if the worker exits.
+
+    A worker normally passes these stages in order: forked (``pid``), code imported (``loaded``), serving (``ready``),
+    asked to stop (``is_stopping``), and ended (``has_exited``). An ``unhealthy`` worker may first *retire*, which lets
+    it finish its running work before it is asked to stop.
     """
 
     def __init__(self, number: int, name: str, load: Load) -> None:
@@ -112,14 +118,17 @@ class WorkerProcess:
         self.has_exited = False
         # The exit code stays unknown if the fork server has died.
         self._exit_code: int | None = None
+        # Messages wait here until ``watch`` has opened the channel.
         self._unsent = [channel.encode(load)]
         self._writer: asyncio.StreamWriter | None = None
         self._changed = asyncio.Event()
+        # The worker's answers to the steps of a handover, until ``perform`` takes them.
         self._handed_over: dict[HandoverStep, dict[str, Remainder]] = {}
 
     @property
     def is_serving(self) -> bool:
-        return self.ready is not None and not (self.is_retiring or self.is_stopping or self.has_exited or self.failure)
+        is_ending = self.is_retiring or self.is_stopping or self.has_exited
+        return self.ready is not None and not is_ending and self.failure is None
 
     @property
     def subscriptions(self) -> dict[str, SubscribeOptions]:
@@ -151,7 +160,9 @@ class WorkerProcess:
         if self._exit_code >= 0:
             return f"exited with code {self._exit_code}"
         names = {signum.value: signum.name for signum in signal.Signals}
-        return f"was killed by {names.get(-self._exit_code, f'signal {-self._exit_code}')}"
+        number = -self._exit_code
+        name = names.get(number, f"signal {number}")
+        return f"was killed by {name}"
 
     async def watch(self, fork_server: ForkServer) -> None:
         """Fork the process, and follow its messages until it has exited."""
@@ -213,7 +224,7 @@ class WorkerProcess:
         self.send(order)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(order.timeout_s + HANDOVER_MARGIN_S):
-                await self._until(lambda: order.step in self._handed_over)
+                await self._wait_until(lambda: order.step in self._handed_over)
         return self._handed_over.pop(order.step, {})
 
     def set_drained(self, *, is_on: bool) -> None:
@@ -232,31 +243,31 @@ class WorkerProcess:
     async def wait_for_work(self, timeout_s: float) -> None:
         """Wait while ``may_finish_work``, for at most ``timeout_s``."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._until(lambda: not self.may_finish_work), timeout_s)
+            await asyncio.wait_for(self._wait_until(lambda: not self.may_finish_work), timeout_s)
 
     async def wait_until_loaded(self) -> Loaded:
         """Wait until the worker has imported the user's code. Raises ``WorkerFailed`` if it exits first."""
-        await self._until(lambda: self.loaded is not None)
+        await self._wait_until(lambda: self.loaded is not None)
         if self.loaded is None:
             raise WorkerFailed
         return self.loaded
 
     async def wait_until_ready(self) -> Ready:
         """Wait until the worker has run its startup code. Raises ``WorkerFailed`` if it exits first."""
-        await self._until(lambda: self.ready is not None)
+        await self._wait_until(lambda: self.ready is not None)
         if self.ready is None:
             raise WorkerFailed
         return self.ready
 
     async def wait_until_unhealthy(self) -> channel.Unhealthy | None:
         """Wait until the worker should be replaced, and return why. Return None if it exits first."""
-        await self._until(lambda: self.unhealthy is not None)
+        await self._wait_until(lambda: self.unhealthy is not None)
         return self.unhealthy
 
     async def wait_until_exited(self) -> None:
-        await self._until(lambda: self.has_exited)
+        await self._wait_until(lambda: self.has_exited)
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not (condition() or self.has_exited):
             self._changed.clear()
             await self._changed.wait()
@@ -273,8 +284,8 @@ class WorkerProcess:
         exit within ``step_s``.
         """
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._until(lambda: self._runs_shutdown_code), step_s)
-            await asyncio.wait_for(self._until(lambda: not self._runs_shutdown_code), STOP_MARGIN_S)
+            await asyncio.wait_for(self._wait_until(lambda: self._runs_shutdown_code), step_s)
+            await asyncio.wait_for(self._wait_until(lambda: not self._runs_shutdown_code), STOP_MARGIN_S)
             await asyncio.wait_for(self.wait_until_exited(), step_s)
 
     def _interrupt_import(self) -> None:

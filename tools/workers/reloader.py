@@ -40,9 +40,11 @@ class WorkingDirectory(NamedTuple):
             with suppress(OSError, ValueError):
                 # Skip sticky directories such as /tmp, where anybody can create a link.
                 if not parent.stat().st_mode & stat.S_ISVTX:
-                    candidates.append(parent / "current" / here.relative_to(os.path.realpath(parent / "current")))
+                    link = parent / "current"
+                    release = os.path.realpath(link)
+                    candidates.append(link / here.relative_to(release))
         links = (path for path in candidates if path != here and os.path.realpath(path) == str(here))
-        return cls(bytes(here), bytes(next(links, here)))
+        return cls(resolved=bytes(here), linked=bytes(next(links, here)))
 
     def enter(self) -> None:
         """Move a worker and its import path to where the link leads now. Raises ``ConfigurationError``."""
@@ -78,6 +80,7 @@ def source_directories(specs: Sequence[str]) -> list[Path]:
         if module is not None and module.origin is not None:
             found.append(Path(module.origin).parent)
     existing = [path for path in dict.fromkeys(found) if path.is_dir()]
+    # A watch includes subdirectories, so leave out the directories that lie within others.
     return [path for path in existing if not any(other in path.parents for other in existing)]
 
 

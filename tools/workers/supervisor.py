@@ -73,7 +73,7 @@ class Supervisor:
         self._settings = settings
         self._log = log
         self._stop = stop
-        self._count = settings.workers or 1
+        self._worker_count = settings.workers or 1
         self._incidents = node_of(network).plane.runtime.incidents
         self._restart_tasks: dict[int, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
@@ -86,6 +86,7 @@ class Supervisor:
         # How many workers in a row have reached the memory limit within ``STABLE_S``.
         self._early_replacements = 0
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
+        # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
         self._temporary: TemporarySubscribers | None = None
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
         self.pool = WorkerPool(network, echo, settings, log, stop, self._former_workers, prompt=prompt)
@@ -103,11 +104,14 @@ class Supervisor:
         return self._replacing.locked() or any(worker.name == name for worker in workers)
 
     def why_not_ready(self) -> str:
-        """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them answers."""
+        """Return the reason that ``zmesh ready`` shows, or "" if the node is ready.
+
+        The node becomes ready when all workers have started, and stays ready while at least one of them answers.
+        """
         serving = self.pool.serving
         if self.all_started.is_set() and serving:
             return "" if any(worker.is_answering for worker in serving) else "no worker answers: all are blocked"
-        return f"{len(serving)} of {self._count} workers are serving"
+        return f"{len(serving)} of {self._worker_count} workers are serving"
 
     # -- running -------------------------------------------------------------------------------------------------------
 
@@ -121,7 +125,7 @@ class Supervisor:
                     # Let the watch begin before the first import, so that it misses no change.
                     await asyncio.sleep(0)
                 self._group.create_task(self._provide_surge_workers())
-                for number in range(1, self._count + 1):
+                for number in range(1, self._worker_count + 1):
                     self._supervise(self.pool.spawn(number))
                 node_of(self._network).control.expect_joins([worker.name for worker in self.pool.processes])
                 self._group.create_task(self._former_workers.run())
@@ -160,23 +164,22 @@ class Supervisor:
             with contextlib.suppress(WorkerFailed):
                 if not is_started:
                     await self.pool.start(worker, self._temporary)
-                self._note_attempt(worker)
-                if self._temporary is not None:
-                    async with self._replacing:
-                        await self._hand_over(self._temporary, worker)
-                self._group.create_task(self._replace_when_unhealthy(worker))
+                await self._put_in_service(worker)
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
                 if not worker.has_exited:
                     exits = 0
                     self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=worker.name)
                     await worker.wait_until_exited()
+
             # A signal to the whole process group stops the workers too, which is no crash.
             if self._stop.is_set:
                 return
             self.pool.print_traceback(worker)
+            # Code that could never be imported ends the node, unless ``--reload`` waits for a fix.
             if not (self.pool.has_loaded or self._settings.reload):
                 raise ConfigurationError(worker.failure.error if worker.failure else f"a worker {worker.exit_reason}")
+            # An unhealthy worker was stopped on purpose, so its exit is no crash either.
             if worker not in self.pool.unhealthy:
                 exits += 1
                 self._report_exit(worker, exits)
@@ -186,17 +189,25 @@ class Supervisor:
             self.pool.current[worker.number] = worker
             is_started = False
 
+    async def _put_in_service(self, worker: WorkerProcess) -> None:
+        """Give a started worker the events that were collected for it, and begin to watch its health."""
+        self._note_attempt(worker)
+        if self._temporary is not None:
+            async with self._replacing:
+                await self._hand_over(self._temporary, worker)
+        self._group.create_task(self._replace_when_unhealthy(worker))
+
     def _note_attempt(self, worker: WorkerProcess) -> None:
         """Record that a worker has started or has failed to, and update the supervisor's readiness."""
         self._tried.add(worker.number)
-        if len(self._tried) >= self._count:
+        if len(self._tried) >= self._worker_count:
             self.first_round.set()
             node_of(self._network).initial_sync.awaits_workers = False
-        if len(self.pool.serving) >= self._count:
+        if len(self.pool.serving) >= self._worker_count:
             self.all_started.set()
         self._group.create_task(self._release_callers())
 
-    async def _dismiss(self, number: int) -> WorkerProcess:
+    async def _stop_supervising(self, number: int) -> WorkerProcess:
         """End the restart task of a number. Returns its worker, which may still run."""
         await cancelled(self._restart_tasks.pop(number))
         self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=self.pool.current[number].name)
@@ -222,7 +233,8 @@ class Supervisor:
     async def _replace_when_unhealthy(self, worker: WorkerProcess) -> None:
         """Start a successor, and then stop the worker. If the two cannot overlap, the restart task starts it later."""
         began = time.monotonic()
-        if (unhealthy := await worker.wait_until_unhealthy()) is None:
+        unhealthy = await worker.wait_until_unhealthy()
+        if unhealthy is None:
             return
         if worker not in self.pool.unhealthy:
             self.pool.report_unhealthy(worker, unhealthy)
@@ -235,22 +247,29 @@ class Supervisor:
             await asyncio.sleep(backoff_s(self._early_replacements))
         async with self._replacing:
             can_overlap = await self._can_overlap(worker)
-            # Work that may finish has no time limit, and the successor's subscribers must not wait for it.
-            predecessor = worker if worker is self._only_worker and not unhealthy.may_finish_work else None
-            if not can_overlap:
-                await self._start_temporary_subscribers(predecessor)
+            # A handover waits for the running work. Skip it if that work is allowed to take unlimited time.
+            hands_over = worker is self._only_worker and not unhealthy.may_finish_work
+            predecessor = worker if hands_over else None
+            if can_overlap:
+                has_successor = await self._start_successor(predecessor)
+                if has_successor:
+                    worker = await self._stop_supervising(worker.number)
             else:
-                successor = self.pool.spawn(self.pool.free_number())
-                with contextlib.suppress(WorkerFailed):
-                    await unless(self._stop.restart, self.pool.start(successor, predecessor, is_replacement=True))
-                if successor in self.pool.announced:
-                    await self._hand_over(predecessor, successor)
-                    self._supervise(successor, is_started=True)
-                    worker = await self._dismiss(worker.number)
-                else:
-                    await self.pool.stop_workers([successor])
+                await self._start_temporary_subscribers(predecessor)
         await asyncio.sleep(self._settling_s)
         await self._stop_unhealthy(worker)
+
+    async def _start_successor(self, predecessor: WorkerProcess | None) -> bool:
+        """Start a worker under a free number, with the subscriptions of ``predecessor``. Returns whether it started."""
+        successor = self.pool.spawn(self.pool.free_number())
+        with contextlib.suppress(WorkerFailed):
+            await unless(self._stop.restart, self.pool.start(successor, predecessor, is_replacement=True))
+        if successor not in self.pool.announced:
+            await self.pool.stop_workers([successor])
+            return False
+        await self._hand_over(predecessor, successor)
+        self._supervise(successor, is_started=True)
+        return True
 
     async def _stop_unhealthy(self, worker: WorkerProcess) -> None:
         """Stop a worker, but let its running work finish first if its fault allows that.
@@ -259,8 +278,11 @@ class Supervisor:
         """
         if worker.has_exited:
             return
-        max_replaced = MAX_REPLACED_PER_WORKER * self._count
-        while worker.may_finish_work and worker not in self.pool.replaced[:-max_replaced]:
+        max_replaced = MAX_REPLACED_PER_WORKER * self._worker_count
+        while worker.may_finish_work:
+            oldest_beyond_limit = self.pool.replaced[:-max_replaced]
+            if worker in oldest_beyond_limit:
+                break
             has_successor = worker in self.pool.replaced
             is_last = all(other is worker for other in self.pool.serving)
             worker.retire(leaves_service=has_successor or not is_last, has_successor=has_successor)
@@ -279,7 +301,8 @@ class Supervisor:
         while True:
             await self.pool.blocked.wait()
             workers = self.pool.serving
-            if workers and not any(worker.is_answering for worker in workers) and await self._can_overlap(workers[0]):
+            are_all_blocked = bool(workers) and not any(worker.is_answering for worker in workers)
+            if are_all_blocked and await self._can_overlap(workers[0]):
                 surge = self.pool.spawn(self.pool.free_number())
                 with contextlib.suppress(WorkerFailed):
                     await unless(self._stop.restart, self._run_surge_worker(surge))
@@ -292,6 +315,7 @@ class Supervisor:
             self.pool.blocked.clear()
 
     async def _run_surge_worker(self, surge: WorkerProcess) -> None:
+        """Start the surge worker, and ask it to stop once it is idle and another worker answers again."""
         await self.pool.start(surge)
         while surge.is_serving and surge.unhealthy is None:
             if surge.is_answering and any(worker.is_answering for worker in self.pool.serving if worker is not surge):
@@ -307,7 +331,8 @@ class Supervisor:
         if not self._settings.reload:
             self._log.event(Report("workers_restarting", ["restarting the workers"]))
         replace_workers = self._replace_one_by_one if is_rolling else self._replace_all
-        if await replace_workers():
+        has_succeeded = await replace_workers()
+        if has_succeeded:
             await self.pool.stop_workers(self.pool.replaced)  # They run the old code too.
             self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=self._network.node_id)
             if is_rolling:
@@ -324,7 +349,7 @@ class Supervisor:
         # The rolling restart has shifted the numbers: workers 1 and 2 have become 3 and 1. Messages may wait for the
         # name that is now unused. If so, replace the worker with the extra number once more, so that the name is in use
         # again.
-        extra = self._count + 1
+        extra = self._worker_count + 1
         if keeps_last_name and extra in self.pool.current:
             return await self._replace(extra)
         return True
@@ -350,14 +375,14 @@ class Supervisor:
             self._report_failed_restart(worker)
             return False
         self._supervise(worker, is_started=True)
-        await self._retire([number])
+        await self._remove_workers([number])
         return True
 
     async def _replace_all(self) -> bool:
         """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
         # This key tells the callers on all nodes to wait for the new workers.
         self._echo.metadata[RELOADING_KEY] = self.pool.prefix
-        workers = [self.pool.spawn(number) for number in range(1, self._count + 1)]
+        workers = [self.pool.spawn(number) for number in range(1, self._worker_count + 1)]
         for worker in workers:
             try:
                 is_loaded = await unless(self._stop.restart, worker.wait_until_loaded()) is not None
@@ -368,15 +393,15 @@ class Supervisor:
                 await self.pool.stop_workers(workers)
                 return False
         await self._start_temporary_subscribers(self._only_worker)
-        await self._retire(self.pool.current)
+        await self._remove_workers(self.pool.current)
         for worker in workers:
             self._supervise(worker)
         await unless(self._stop.restart, self._wait_until_known(workers))
         return True
 
-    async def _retire(self, numbers: Iterable[int]) -> None:
+    async def _remove_workers(self, numbers: Iterable[int]) -> None:
         """Stop the workers with these numbers, and do not restart them."""
-        retired = [await self._dismiss(number) for number in list(numbers)]
+        retired = [await self._stop_supervising(number) for number in list(numbers)]
         stop = self.pool.stop_for_reload if self._settings.reload else self.pool.stop_worker
         await asyncio.gather(*(stop(worker) for worker in retired if not worker.has_exited))
 
@@ -415,7 +440,7 @@ class Supervisor:
         There is no handover if several workers are configured, because they do not handle events in a common order.
         """
         workers = [worker for worker in self.pool.current.values() if worker.is_serving and worker.is_answering]
-        return workers[0] if workers and self._count == 1 else None
+        return workers[0] if workers and self._worker_count == 1 else None
 
     async def _start_temporary_subscribers(self, old: WorkerProcess | None) -> None:
         if self._temporary is None and old is not None and old.subscriptions:

@@ -88,11 +88,7 @@ def _run(supervisor: socket.socket) -> int:
         direct_descriptors.add(supervisor.fileno())
         handled_signals.update((signal.SIGINT, signal.SIGHUP))
         supervisor.sendall(channel.encode(Forked(os.getpid())))
-        _, files, _, _ = socket.recv_fds(supervisor, 1, 2)
-        for file in files:
-            os.set_inheritable(file, False)
-        heartbeat_file, *prompt_files = files
-        prompt = socket.socket(fileno=prompt_files[0]) if prompt_files else None
+        heartbeat_file, prompt = _receive_files(supervisor)
         # Read without a buffer, which would swallow the later messages that are meant for the event loop.
         with supervisor.makefile("rb", buffering=0) as lines:
             line = lines.readline()
@@ -104,12 +100,27 @@ def _run(supervisor: socket.socket) -> int:
             with prompt or contextlib.nullcontext(), debugging_at_prompt(prompt):
                 _load_and_serve(supervisor, load, heartbeat_file)  # type: ignore[arg-type]  # checked above
         except NetworkError as error:
-            limit = channel.MAX_TEXT_CHARS
-            trace = "\n".join(map(clean, user_traceback(error)[-limit:].split("\n")))
-            supervisor.setblocking(True)
-            supervisor.sendall(channel.encode(FatalError(clean(str(error)[:limit]), trace)))
+            _send_fatal_error(supervisor, error)
             return exit_code_of(error)
     return ExitCode.OK
+
+
+def _receive_files(supervisor: socket.socket) -> tuple[int, socket.socket | None]:
+    """Receive the heartbeat file, and the socket to the supervisor's prompt if it shows one."""
+    _, files, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=2)
+    for file in files:
+        os.set_inheritable(file, False)
+    heartbeat_file, *prompt_files = files
+    prompt = socket.socket(fileno=prompt_files[0]) if prompt_files else None
+    return heartbeat_file, prompt
+
+
+def _send_fatal_error(supervisor: socket.socket, error: NetworkError) -> None:
+    limit = channel.MAX_TEXT_CHARS
+    last_lines = user_traceback(error)[-limit:].split("\n")
+    trace = "\n".join(map(clean, last_lines))
+    supervisor.setblocking(True)
+    supervisor.sendall(channel.encode(FatalError(clean(str(error)[:limit]), trace)))
 
 
 def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) -> None:
@@ -125,21 +136,8 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
         load.directory.enter()
         with _fresh_imports():
             application = _with_handovers(load_application(settings.agent))
-        fixed = [definition for definition in application.definitions if definition.agent_id is not None]
-        if fixed and (settings.workers or 1) > 1:
-            raise ConfigurationError(
-                f"--agent {fixed[0].name}: agent_id {fixed[0].agent_id} can exist only once in a mesh. Remove it, and "
-                "address the workers by capability, or use --workers 1"
-            )
-        has_handlers = any(
-            not (definition.is_function or definition.is_actor) for definition in application.definitions
-        )
-        subscriptions = {
-            definition.name: definition.handover.subscription
-            for definition in application.definitions
-            if definition.handover
-        }
-        supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers, subscriptions)))
+        supervisor.sendall(channel.encode(_describe(application, settings)))
+
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
         config = settings.network_config()
@@ -148,7 +146,26 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
             zmesh.run(worker.run(supervisor.dup()))
 
 
+def _describe(application: Application, settings: NodeSettings) -> Loaded:
+    """Describe the imported code to the supervisor. Raises ``ConfigurationError`` if workers would share an id."""
+    definitions = application.definitions
+    fixed = [definition for definition in definitions if definition.agent_id is not None]
+    if fixed and (settings.workers or 1) > 1:
+        raise ConfigurationError(
+            f"--agent {fixed[0].name}: agent_id {fixed[0].agent_id} can exist only once in a mesh. Remove it, and "
+            "address the workers by capability, or use --workers 1"
+        )
+    return Loaded(
+        has_fixed_ids=bool(fixed),
+        has_message_handlers=any(not (definition.is_function or definition.is_actor) for definition in definitions),
+        subscriptions={
+            definition.name: definition.handover.subscription for definition in definitions if definition.handover
+        },
+    )
+
+
 def _with_handovers(application: Application) -> Application:
+    """Give each subscriber a ``Handover``, by which its subscription can move to or from another worker."""
     definitions = []
     for definition in application.definitions:
         options = subscriber_options_of(definition.handler)
@@ -219,8 +236,10 @@ class WorkerNode:
                     self._retirements.put_nowait(message)
                 case Stop(skips_grace_period=True):
                     self._stop.hurry()
-                case Stop() if not (self._stop.is_set or (message.only_if_idle and self._has_work())):
-                    self._stop.set()
+                case Stop() if not self._stop.is_set:
+                    is_ignored = message.only_if_idle and self._has_work()
+                    if not is_ignored:
+                        self._stop.set()
         # The channel has closed, so the supervisor is gone.
         self._stop.hurry()
 
@@ -243,6 +262,7 @@ class WorkerNode:
             await asyncio.sleep(DELIVERY_POLL_S)
 
     async def _serve(self, join: Join, threads: AbandonedThreads, writer: asyncio.StreamWriter) -> None:
+        """Run the user's startup code, serve until the order to stop, and then run the shutdown code."""
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
@@ -267,6 +287,7 @@ class WorkerNode:
                 await cancelled(retiring)
                 await cancelled(handing_over)
             await finish_running_work(network, self._stop)
+            # Leaving the ``serving`` block runs the user's shutdown code.
             _report_shutdown_code(writer, is_running=True)
         _report_shutdown_code(writer, is_running=False)
 
@@ -282,15 +303,18 @@ class WorkerNode:
         try:
             while True:
                 order = await self._handover_orders.get()
-                writer.write(channel.encode(HandedOver(order.step, await perform(self._handovers, order))))
+                remainders = await perform(self._handovers, order)
+                writer.write(channel.encode(HandedOver(order.step, remainders)))
         except NetworkError as error:  # The supervisor treats this like a failed startup, and keeps the predecessor.
             writer.write(channel.encode(FatalError(clean(str(error)), "")))
             self._stop.hurry()
         finally:
-            for handover in self._handovers.values():  # The grace period is for the events of a paused subscriber too.
+            # Resume any paused subscriber, so that it handles its waiting events during the grace period.
+            for handover in self._handovers.values():
                 handover.resume([])
 
     async def _follow_drains(self, writer: asyncio.StreamWriter, *, is_on: bool) -> None:
+        """Enter and leave maintenance mode as ordered. Each new order cancels a drain that is still in progress."""
         while True:
             draining = asyncio.ensure_future(self._drain(writer)) if is_on else None
             try:
@@ -383,7 +407,10 @@ def _fresh_imports() -> Iterator[None]:
 def _remove_bytecode(namespaces: Sequence[Mapping[str, Any]], changed_since: float) -> None:
     for namespace in namespaces:
         spec = namespace.get("__spec__")
-        if not (isinstance(spec, ModuleSpec) and spec.origin and spec.cached and spec.cached != spec.origin):
+        if not isinstance(spec, ModuleSpec) or not spec.origin:
+            continue
+        # The two paths are equal for a module that exists only as bytecode.
+        if not spec.cached or spec.cached == spec.origin:
             continue
         with contextlib.suppress(OSError):
             if Path(spec.origin).stat().st_mtime >= changed_since:
