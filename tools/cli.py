@@ -125,12 +125,7 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
         raise NoNodeAnswered(
             silence or "no node of this mesh is running on this machine, or it has not joined yet: start 'zmesh-node'"
         )
-    text = arguments.pop("text", None)
-    if text is not None:  # read it before joining, so that the mesh does not wait for a user who is still typing
-        # surrogateescape restores the original bytes of an argument that was not UTF-8
-        arguments["payload"] = sys.stdin.buffer.read() if text == "-" else text.encode(errors="surrogateescape")
-    if command.files is not None:
-        arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
+    _read_inputs(command, arguments)
     only_watches = command.is_endless and not arguments.get("lossless")
     try:
         with logging_to(console, settings.log_level), stop_on_signals() as stop:
@@ -141,6 +136,21 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
         return _show_all(command, console, command.alone(settings, **arguments))
     # An interruption is the normal end of an endless command, such as ``listen``. It leaves any other one unfinished.
     return ExitCode.OK if is_done or command.is_endless else ExitCode.INTERRUPTED
+
+
+def _read_inputs(command: Command, arguments: dict[str, Any]) -> None:
+    """Add the command's payload and the contents of its files to ``arguments``.
+
+    This happens before joining, so that the mesh does not wait for a user who is still typing.
+    """
+    text = arguments.pop("text", None)
+    if text == "-":
+        arguments["payload"] = sys.stdin.buffer.read()
+    elif text is not None:
+        # ``surrogateescape`` restores the original bytes of an argument that was not UTF-8.
+        arguments["payload"] = text.encode(errors="surrogateescape")
+    if command.files is not None:
+        arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
 
 
 def _show_all(command: Command, console: Console, reports: Iterable[Report]) -> int:
@@ -170,6 +180,7 @@ def shell_parser() -> Parser:
     first = parser.add_subparsers(
         prog="zmesh", dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
     )
+    # A command such as "jobs list" is in the group "jobs". Commands of one word are in the group "".
     groups: dict[str, Subparsers] = {"": first}
     for command in listed_commands().values():
         if not command.in_shell:
@@ -180,7 +191,7 @@ def shell_parser() -> Parser:
             groups[group] = added.add_subparsers(dest="action", required=True, metavar="COMMAND")
         added = groups[group].add_parser(name, help=command.help, description=command.help, epilog=_EPILOG)
         command.add_arguments(added)
-        # For commands on the shared state, --strong is a switch.
+        # The "state" commands have a switch --strong of their own, so leave out the setting with that name.
         settings = [each for each in CLIENT_SETTINGS if (group, each.key) != ("state", "strong")]
         add_flags(added.add_argument_group("options for all commands"), settings)
         added.set_defaults(chosen=command)
@@ -244,24 +255,33 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
     refusals: list[Incident] = []
     watching = asyncio.create_task(_watch_refusals(network, refusals))
     try:
-        if not await _has_found_peer(network, timeout_s):
-            for refusal in refusals:
-                if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
-                    raise NoNodeAnswered(refusal.reason)
-                if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
-                    raise Refused(refusal.reason)
-            raise NoNodeAnswered(
-                describe_unresponsive_node(config)
-                or (
-                    f"no node of the mesh {config.mesh_name!r} responded within {timeout_s:g} s: start 'zmesh-node' "
-                    "on this machine, or pass a node's address with --bootstrap tcp://HOST:PORT"
-                )
-                + "".join(f" ({refusal.reason})" for refusal in refusals[-1:])
-            )
+        has_peer = await _join_and_wait_for_peer(network, timeout_s)
+        if not has_peer:
+            raise _join_error(config, timeout_s, refusals)
         yield network
     finally:
         await network.leave_network()
         await cancelled(watching)
+
+
+def _join_error(config: NetworkConfig, timeout_s: float, refusals: Sequence[Incident]) -> NoNodeAnswered | Refused:
+    """Return the error that best explains why no node was found."""
+    for refusal in refusals:
+        if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
+            return NoNodeAnswered(refusal.reason)
+        if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
+            return Refused(refusal.reason)
+
+    unresponsive = describe_unresponsive_node(config)
+    if unresponsive:
+        return NoNodeAnswered(unresponsive)
+    text = (
+        f"no node of the mesh {config.mesh_name!r} responded within {timeout_s:g} s: start 'zmesh-node' "
+        "on this machine, or pass a node's address with --bootstrap tcp://HOST:PORT"
+    )
+    if refusals:
+        text += f" ({refusals[-1].reason})"
+    return NoNodeAnswered(text)
 
 
 async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> None:
@@ -272,7 +292,7 @@ async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> No
             refusals.append(incident)
 
 
-async def _has_found_peer(network: AgentNetwork, timeout_s: float) -> bool:
+async def _join_and_wait_for_peer(network: AgentNetwork, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
             await network.join_network(local_addresses(network.config))

@@ -31,8 +31,8 @@ class _DebuggerInput(io.TextIOWrapper):
     """Standard input. It behaves as before, except that a debugger gets its lines from the prompt."""
 
     def __init__(self, requests: socket.socket | None) -> None:
-        # With descriptor 0, ``input`` would read the terminal itself instead of calling ``readline``.
-        # A buffer could not be closed while a thread reads from it.
+        # Use a copy of the descriptor. With descriptor 0, ``input`` would bypass ``readline`` and read the terminal.
+        # Use no buffer either, because a buffered file cannot be closed while another thread reads from it.
         super().__init__(io.FileIO(os.dup(sys.stdin.fileno())), sys.stdin.encoding, sys.stdin.errors)
         self._requests = requests
 

@@ -55,6 +55,10 @@ class HangWatchdog:
     Normally the control thread sends the signal. That thread cannot run while the blocking code holds the GIL, so a
     kernel timer sends the signal as a fallback. The timer counts CPU time, so suspending the process does not trigger
     it.
+
+    Three parties share this object. The event loop calls ``_tick`` regularly to show that it runs. The node's control
+    thread calls ``_on_blocked`` while the loop is stalled, and may *spare* the blocking code, which gives it extra
+    time. The signal handler ``_interrupt`` finally raises ``WorkerHung``.
     """
 
     # This limits how long a call or job without a deadline may block the event loop. A subclass sets a finite limit.
@@ -69,6 +73,7 @@ class HangWatchdog:
         self._registry = network.registry
         self._timers = runtime.timers
         self._timeout_s = network.config.hang_timeout_s
+        # A timeout of 0 means no limit. The limit cannot be shorter than the time that noticing a blocked loop takes.
         self._limit_s = max(self._timeout_s or inf, BLOCKED_CHECKS * self._timers.idle_interval_s)
         self._loop_thread = threading.get_ident()
         self._begin_interval()
@@ -76,9 +81,11 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
+        # ``_spared_until`` is 0 without extra time, and infinite in a debugger.
         # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. This must be decided in advance,
         # because a pydevd breakpoint also pauses the control thread, which normally grants extra time.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
+        # The next signal is sent when the loop has been blocked for this long.
         self._signal_after_s = self._limit_s
         self._has_logged = False
 
@@ -110,15 +117,17 @@ class HangWatchdog:
         """
         is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
         if is_near_limit and not self._is_strict and self._spared_until != inf:
-            self._spared_until = self._spare(frame)
-        if blocked_s >= self._limit_s and self._spared_until != inf and not self._has_logged:
+            self._spared_until = self._extra_time_until(frame)
+
+        is_debugging = self._spared_until == inf
+        if blocked_s >= self._limit_s and not is_debugging and not self._has_logged:
             self._has_logged = True
             stack = format_stack(frame_stack(frame))
             advice = "Run it in a thread. To end hangs sooner, use --workers and --hang-timeout-s"
             _log.error("this code has blocked the event loop for %.0f s. %s\n%s", blocked_s, advice, stack)
         self._enforce(blocked_s)
 
-    def _spare(self, innermost: FrameType | None) -> float:
+    def _extra_time_until(self, innermost: FrameType | None) -> float:
         """Return the monotonic time until which the blocking code must not be interrupted.
 
         ``innermost`` is the code's current stack frame. Returns 0 if the running call or job is out of time. Returns
@@ -126,6 +135,7 @@ class HangWatchdog:
         """
         now = time.monotonic()
         deadline = self._ticked_at + self._fallback_limit_s
+        # Walk outwards to the frame of the job or the request that is running, and take its deadline.
         for frame, _ in walk_stack(innermost):
             if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
                 return inf
@@ -133,15 +143,20 @@ class HangWatchdog:
                 from zmesh.functions.jobs.diagnostics.labels import read_label
                 from zmesh.functions.jobs.replay.arguments import fix_arguments
 
-                # One argument that hangs a validator must not stop the queue.
+                # The validation of a job's arguments always has a limit, so that one bad job cannot stop its queue.
                 if frame.f_code is fix_arguments.__code__:
                     deadline = self._ticked_at + MAX_BLOCK_S
-                if label := read_label(frame.f_code.co_name):
-                    can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
-                    deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)
+                # A job's frame has a name that encodes the job's function and deadline.
+                label = read_label(frame.f_code.co_name)
+                if label:
+                    has_other_worker = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
+                    if has_other_worker:
+                        deadline = self._ticked_at + MAX_BLOCK_S
+                    deadline = min(label.deadline, deadline)
                     break
             message = None if is_user_file(frame.f_code.co_filename) else handled_message(frame)
-            if isinstance(message, AgentMessage) and (remaining_s := message.remaining_s) is not None:
+            remaining_s = message.remaining_s if isinstance(message, AgentMessage) else None
+            if remaining_s is not None:
                 deadline = now + remaining_s
                 break
         return now + MAX_GIL_S if now < deadline else 0.0
@@ -154,8 +169,9 @@ class HangWatchdog:
 
     def _is_due(self) -> bool:
         """Whether the signal that has just arrived should interrupt the running code."""
-        # Either ``_enforce`` has sent the signal, or the loop's own thread has used up the limit in CPU time.
-        is_late = self._signal_after_s > self._limit_s or time.thread_time() - self._cpu_time_s >= self._limit_s
+        was_sent_by_enforce = self._signal_after_s > self._limit_s
+        # The kernel timer counts the CPU time of all threads, but only that of the loop's thread shows a hang.
+        is_late = was_sent_by_enforce or time.thread_time() - self._cpu_time_s >= self._limit_s
         return is_late and time.monotonic() >= self._spared_until
 
     def _interrupt(self, _signum: int, frame: FrameType | None) -> None:

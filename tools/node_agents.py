@@ -2,6 +2,9 @@
 
 ``load_application`` imports the user's modules before the mesh is joined, and turns what it finds into
 ``AgentDefinition`` objects and lifespans. ``node_lifecycle.py`` runs them.
+
+A *spec* is one value of ``--agent``: ``MODULE`` or ``MODULE:OBJECT``. A *lifespan* is a module's startup and shutdown
+code, and *hooks* are the ``start`` and ``stop`` methods of a served object.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def has_jobs(self) -> bool:
         """Whether it has a durable function."""
-        decorators = _decorators()
+        decorators = _decorator_module()
         if decorators is None:
             return False
         functions = (definition.handler for definition in self.definitions if definition.is_function)
@@ -104,7 +107,7 @@ def load_application(specs: Sequence[str]) -> Application:
     An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
     the functions of all modules.
     """
-    if decorators := _decorators():
+    if decorators := _decorator_module():
         decorators.declared_schedules.clear()
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
@@ -119,12 +122,12 @@ def load_application(specs: Sequence[str]) -> Application:
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
         module_name, _, _ = _split_spec(spec)
-        module = _imported(module_name, spec)
+        module = _import_module(module_name, spec)
         lifespans.update(dict.fromkeys(_lifespans(module)))
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))
     definitions = [replace(definition, middleware=tuple(middleware)) for definition in definitions]
-    if _decorators():
+    if _decorator_module():
         _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
 
@@ -139,7 +142,7 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     module_name, colon, object_name = _split_spec(spec)
     if not module_name or (colon and not object_name):
         raise ConfigurationError(f"--agent {spec!r} must be MODULE or MODULE:OBJECT, as in my_agents:summarize")
-    module = _imported(module_name, spec)
+    module = _import_module(module_name, spec)
     if not object_name:
         return _functions_of_module(module, spec)
     if not hasattr(module, object_name):
@@ -161,18 +164,25 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
 def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
     """The agents for the OBJECT of ``MODULE:OBJECT``: one for each decorated function, and one for a handler."""
     health = _health(target, spec)
-    if _is_marked(target):
+    if _is_decorated(target):
         definition = AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)
         return [_with_hooks_of(_owner(target), definition)]
     definitions = [
         AgentDefinition(f"{spec}.{name}", method, health=health, is_function=True)
-        for name, method in _marked_methods(target)
+        for name, method in _decorated_methods(target)
     ]
     if hasattr(target, "handle") or not definitions:
         handler = getattr(target, "handle", target)
         _check_handler(handler, spec)
-        described = _agent_id(target, spec), _capabilities(target, spec), _metadata(target, spec)
-        definitions.insert(0, AgentDefinition(spec, handler, *described, health))
+        handler_definition = AgentDefinition(
+            spec,
+            handler,
+            agent_id=_agent_id(target, spec),
+            capabilities=_capabilities(target, spec),
+            metadata=_metadata(target, spec),
+            health=health,
+        )
+        definitions.insert(0, handler_definition)
     # Only the first agent gets the object's hooks, so that they run once.
     first, *others = definitions
     return [_with_hooks_of(_owner(target) or target, first), *others]
@@ -197,7 +207,7 @@ def _hook(owner: object | None, name: str) -> Any:
     A method of that name is not a hook if it is served as a function, or belongs to a thread or process class.
     """
     method = getattr(owner, name, None)
-    if not callable(method) or _is_marked(method):
+    if not callable(method) or _is_decorated(method):
         return None
     package = str(getattr(method, "__module__", "")).partition(".")[0]
     return None if package in ("threading", "multiprocessing") else method
@@ -211,15 +221,17 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
     """
     found: dict[Any, str] = {}
     for name, value in list(vars(module).items()):
-        is_served = _is_marked(value) or _is_actor(value)
+        is_served = _is_decorated(value) or _is_actor(value)
         if is_served and (_is_own(value, module) or name in getattr(module, "__all__", ())):
             found.setdefault(value, name)
-        elif not inspect.isclass(value) and _is_own(type(value), module) and not _is_actor(type(value)):
-            for method_name, method in _marked_methods(value):
+        elif _is_instance_of_own_class(value, module) and not _is_actor(type(value)):
+            for method_name, method in _decorated_methods(value):
                 found.setdefault(method, f"{name}.{method_name}")
     if not (found or _lifespans(module) or _middleware(module)):
         raise ConfigurationError(f"--agent {spec}: {_why_nothing_is_served(module, spec)}")
+
     definitions = []
+    # Only the first method of each object gets its hooks. The objects may be unhashable, so their ids are kept.
     owners = set()
     for function, name in found.items():
         if _is_actor(function):
@@ -234,10 +246,16 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
     return definitions
 
 
+def _is_instance_of_own_class(value: object, module: ModuleType) -> bool:
+    return not inspect.isclass(value) and _is_own(type(value), module)
+
+
 def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     for name, value in vars(module).items():
         is_own_class = inspect.isclass(value) and _is_own(value, module)
-        if is_own_class and any(_is_marked(inspect.getattr_static(value, attribute, None)) for attribute in dir(value)):
+        if is_own_class and any(
+            _is_decorated(inspect.getattr_static(value, attribute, None)) for attribute in dir(value)
+        ):
             return (
                 f"the class {name} has @zmesh.function methods, but the module creates no instance of it. Add "
                 f"'{name.lower()} = {name}()' to the module, or use --agent {spec}:{name}"
@@ -248,14 +266,14 @@ def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     )
 
 
-def _decorators() -> Any:
+def _decorator_module() -> Any:
     """The module of ``@zmesh.function``, or None if no code has loaded it, and so nothing can be decorated."""
     return sys.modules.get("zmesh.functions.decorator")
 
 
 def _lifespans(module: ModuleType) -> list[Lifespan]:
     """The lifespans that a module defines or imports, in that order."""
-    return [value for value in vars(module).values() if _decorators() and _decorators().is_lifespan(value)]
+    return [value for value in vars(module).values() if _decorator_module() and _decorator_module().is_lifespan(value)]
 
 
 def _middleware(module: ModuleType) -> list[Middleware]:
@@ -286,27 +304,31 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
         if (module, name) in served_names:
             reason = "will never run, because a function has only one schedule: define a function for each"
         else:
+            # A nested function or a lambda has "<" in its qualified name, and ``--agent`` cannot name it.
             remedy = f"assign it to a name in {module}" if "<" in name else f"add --agent {module}:{name.split('.')[0]}"
             reason = f"will never run unless it is served elsewhere, because --agent does not serve it: {remedy}"
         _log.warning("the schedule %r of %s.%s %s", schedule, module, name, reason)
 
 
-def _is_marked(value: object) -> bool:
+def _is_decorated(value: object) -> bool:
     """Whether the value is decorated with ``@zmesh.function`` or ``@zmesh.subscriber``."""
     # The import is deferred, so that 'zmesh-node --help' does not load the library.
     from zmesh.topics.decorator import subscriber_options_of
 
-    return bool(_decorators() and _decorators().is_decorated(value)) or subscriber_options_of(value) is not None
+    return (
+        bool(_decorator_module() and _decorator_module().is_decorated(value))
+        or subscriber_options_of(value) is not None
+    )
 
 
 def _is_actor(value: object) -> bool:
-    return bool(_decorators() and _decorators().actor_options_of(value))
+    return bool(_decorator_module() and _decorator_module().actor_options_of(value))
 
 
-def _marked_methods(target: object) -> list[tuple[str, Any]]:
+def _decorated_methods(target: object) -> list[tuple[str, Any]]:
     """The methods with ``@zmesh.function``, found without evaluating any property of the object."""
     found = ((name, inspect.getattr_static(target, name, None)) for name in dir(type(target)))
-    return [(name, getattr(target, name)) for name, value in found if _is_marked(value)]
+    return [(name, getattr(target, name)) for name, value in found if _is_decorated(value)]
 
 
 def _is_own(value: Any, module: ModuleType) -> bool:
@@ -323,7 +345,7 @@ def _split_spec(spec: str) -> tuple[str, str, str]:
     return drive + module_name, colon, object_name
 
 
-def _imported(name: str, spec: str) -> ModuleType:
+def _import_module(name: str, spec: str) -> ModuleType:
     """Import a module by its name, or by the path of its file."""
     # An installed script has its own directory on the import path, so the user's has to be added.
     directory = Path.cwd()
@@ -347,6 +369,8 @@ def _imported(name: str, spec: str) -> ModuleType:
         ]
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
         raise UserCodeFailed(f"--agent {spec}: importing {name} raised {describe_error(error)}{where}") from error
+
+    # Python returns another module if one with the same name is already imported, or comes first on the path.
     meant = file or directory / f"{name}.py"
     if meant.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != meant.resolve():
         raise ConfigurationError(f"--agent {spec}: another module named {name!r} shadows {meant}: rename the file")
@@ -392,11 +416,9 @@ def _capabilities(target: object, spec: str) -> tuple[str, ...]:
 
 def _metadata(target: object, spec: str) -> Mapping[str, str]:
     metadata = getattr(target, "metadata", {})
-    if not isinstance(metadata, Mapping) or not all(
-        isinstance(part, str) for item in metadata.items() for part in item
-    ):
-        raise ConfigurationError(f"--agent {spec}: metadata must map strings to strings")
-    return metadata
+    if isinstance(metadata, Mapping) and all(isinstance(part, str) for item in metadata.items() for part in item):
+        return metadata
+    raise ConfigurationError(f"--agent {spec}: metadata must map strings to strings")
 
 
 def _health(target: object, spec: str) -> HealthCheck | None:

@@ -90,6 +90,7 @@ async def _start(
 
     # Register an agent before calling its ``start`` hook, because the hook can take the agent as an argument. The agent
     # stays hidden from other nodes until all startup code has finished.
+    # The keys are positions in ``application.definitions``.
     started: dict[int, Agent] = {}
     for position, definition in enumerate(application.definitions):
         if definition.start is not None:
@@ -108,7 +109,8 @@ async def _start(
     for position, definition in enumerate(application.definitions):
         # Members of queue groups are announced together, so that they wait for their publishers only once.
         options = subscriber_options_of(definition.handler)
-        if position not in started and options is not None and options.subscription.queue is not None:
+        is_queue_member = options is not None and options.subscription.queue is not None
+        if is_queue_member and position not in started:
             started[position] = await register(network, definition, before=manager.begin_startup)
         agents.append(started.get(position) or await register(network, definition))
     await manager.end_startup(started.values())
@@ -198,7 +200,8 @@ async def _wait_for_shutdown(task: asyncio.Task[None], what: str) -> None:
     try:
         await asyncio.wait((task,), timeout=STOP_TIMEOUT_S)
     finally:
-        if task.cancel():
+        was_running = task.cancel()
+        if was_running:
             _log.error("%s did not finish within %g s, and was cancelled", what, STOP_TIMEOUT_S)
 
 
@@ -220,7 +223,8 @@ async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: Sto
                 started.set_result(None)
                 await is_over.wait()
         except _USER_ERRORS as error:
-            if isinstance(error, asyncio.CancelledError) and (is_over.is_set() or started.cancelled()):
+            is_shutting_down = is_over.is_set() or started.cancelled()
+            if isinstance(error, asyncio.CancelledError) and is_shutting_down:
                 raise
             if not started.done():
                 failure = UserCodeFailed(f"startup failed: {name} raised {describe_error(error)}")

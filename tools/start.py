@@ -67,6 +67,7 @@ def _run_as_init() -> int:
         if pid == node:
             return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
         if pid == 0:
+            # No child has exited, so sleep until the next signal.
             signum, is_from_kernel = wait_for_signal(awaited)
             is_shared_ctrl_c = shares_group and is_from_kernel and signum == signal.SIGINT
             if signum != signal.SIGCHLD and not is_shared_ctrl_c:
@@ -78,7 +79,10 @@ def _printed_version() -> bool:
 
     If writing fails, the full program is loaded, tries again, and reports the error.
     """
+    if sys.argv[1:] != ["--version"]:
+        return False
     try:
-        return sys.argv[1:] == ["--version"] and os.write(1, f"zmesh-agents {__version__}\n".encode()) > 0
+        written_bytes = os.write(1, f"zmesh-agents {__version__}\n".encode())
     except OSError:
         return False
+    return written_bytes > 0

@@ -43,8 +43,9 @@ _log = logging.getLogger("zmesh.node")
 
 # The child process runs this code. Its arguments are the parent's ``sys.path``, so that both import the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
-# This program runs its arguments below an orphan process. The orphan prints their process id, and later their exit
-# code. Both processes ignore the signals that the parent gets too, because the parent decides when they stop.
+# This program detaches the store node. It forks, and the original process exits. The orphan that remains starts the
+# command in its arguments, prints that command's process id, and later prints its exit code. Both processes ignore the
+# signals that are sent to the whole process group, because the parent node decides when they stop.
 LAUNCHER: Final = """
 import os, sys
 if os.fork():
@@ -101,7 +102,8 @@ class StoreProcess:
             if self._is_needed(is_expected=is_expected):
                 began = loop.time()
                 await self._run_child()
-                backoff_s = CHECK_S if loop.time() - began > MAX_BACKOFF_S else min(2 * backoff_s, MAX_BACKOFF_S)
+                was_stable = loop.time() - began > MAX_BACKOFF_S
+                backoff_s = CHECK_S if was_stable else min(2 * backoff_s, MAX_BACKOFF_S)
                 await asyncio.sleep(backoff_s)
             is_expected = False
             await asyncio.sleep(CHECK_S)
@@ -120,10 +122,12 @@ class StoreProcess:
         node, a firewall or a NAT probably blocks additional ports.
         """
         config = self._network.config
-        is_fixed = bool(parse_listen(config.listen)[1] or config.advertise)
+        _, port = parse_listen(config.listen)
+        is_fixed = bool(port or config.advertise)
         return not is_fixed or keystore_of(config.with_changes(mesh=self._network.info().mesh)).is_alone()
 
     def _is_needed(self, *, is_expected: bool) -> bool:
+        """Whether to start a store node now. With ``is_expected``, this node need not have a replica yet."""
         config = self._network.config
         if config.strong is not None or config.voter is False:
             return False

@@ -1,4 +1,8 @@
-"""``zmesh audit``, which searches and verifies the audit log, and the recording of other commands in that log."""
+"""``zmesh audit``, which searches and verifies the audit log, and the recording of other commands in that log.
+
+Each machine keeps its own log. Other nodes *countersign* checkpoints of it, so that the removal of entries can be
+detected. In a shell, a command's ``*_on_disk`` function runs first, and returns None if the command needs the mesh.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +39,14 @@ from zmesh.tools.framework.output import clock_time, decision_reports, unreached
 from zmesh.tools.framework.times import past_time
 
 if TYPE_CHECKING:
-    from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore, Reach
+    from zmesh.security import AuditEntry, AuditFindings, AuditQuery, AuditVerdict, Keystore, Reach
 
 logger = logging.getLogger("zmesh.audit")
 
 # -- recording commands ------------------------------------------------------------------------------------------------
 
-# These commands only read, or send what any agent may send, which is logged if the policy refuses it. All other
-# commands are recorded, including future ones.
+# These commands are not recorded. They only read, or do what any agent may do, and a refusal by the policy is logged
+# anyway. All other commands are recorded, including future ones.
 NOT_AUDITED: Final = {
     *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
@@ -61,9 +65,9 @@ LOGGED_WITHOUT_FLAG: Final = ("node", "to", "name", "machine", "job_id")
 def audited(name: str, settings: ClientSettings, arguments: Mapping[str, object]) -> Iterator[None]:
     """Record a command and its outcome in this machine's audit log.
 
-    Without the key of an encrypted log, the command does not begin.
+    If the log is encrypted and its key is missing, this raises before the command begins.
     """
-    # The commands ``encrypt`` and ``restore`` check the key themselves.
+    # The commands ``encrypt`` and ``restore`` check the key themselves. A command with ``--list`` only reads.
     if name not in (*NOT_AUDITED, "encrypt", "restore") and not arguments.get("is_list"):
         _keystore(settings).check_key()
     try:
@@ -129,12 +133,14 @@ def _logged_words(name: str, arguments: Mapping[str, object]) -> Iterator[str]:
         is_default = is_option and (given is False or given == argument.options.get("default"))
         if given is None or is_default or argument.parameter in NOT_LOGGED:
             continue
-        for value in given if isinstance(given, list | tuple) else [given]:
+        values = given if isinstance(given, list | tuple) else [given]
+        for value in values:
             if is_option and argument.parameter not in LOGGED_WITHOUT_FLAG:
                 yield argument.name
             # ``--withdraw`` takes either an invitation's id or its join string. The join string is a secret.
             is_join_string = argument.parameter == "withdraw" and not re.fullmatch("[0-9a-f]{12}", str(value))
-            if not (value is None or is_join_string or (is_option and value is True)):
+            is_switch = is_option and value is True
+            if value is not None and not (is_switch or is_join_string):
                 yield str(value)
 
 
@@ -171,9 +177,14 @@ def verify_on_disk(settings: ClientSettings, offline: bool) -> Iterator[Report] 
     """
     keystore = _keystore(settings)
     verdict = keystore.check_audit()
-    if verdict.problem is None and not offline and (keystore.running() or not keystore.is_alone()):
-        return None
-    return _verdict_reports(verdict)
+    if verdict.problem is not None or offline or _is_standalone(keystore):
+        return _verdict_reports(verdict)
+    return None
+
+
+def _is_standalone(keystore: Keystore) -> bool:
+    """Whether there is no node to ask, because this machine runs none and is alone in its mesh."""
+    return not keystore.running() and keystore.is_alone()
 
 
 @network_command(
@@ -198,6 +209,7 @@ async def verify(context: CommandContext, offline: bool) -> Reports:
 def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
     """Report the result of a verification. ``unheard`` lists the machines that did not answer."""
     problem = verdict.problem
+    # This gives "a, b and c".
     signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
     signed = f"{signers} countersigned the log up to entry {verdict.signed}" if signers else ""
     fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
@@ -227,10 +239,11 @@ def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iter
 def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -> Iterator[Report] | None:
     """Reset the log without joining, if this machine is alone in its mesh and runs no node. Otherwise return None."""
     keystore = _existing_keystore(settings)
-    if machine not in (None, *keystore.names()) or keystore.running() or not keystore.is_alone():
+    is_this_machine = machine in (None, *keystore.names())
+    if not (is_this_machine and _is_standalone(keystore)):
         return None
     keystore.accept_audit(reason, now_ms())
-    return _accepted(machine, zmesh.security.Reach())
+    return _acceptance_reports(machine, zmesh.security.Reach())
 
 
 @network_command(
@@ -246,11 +259,11 @@ def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -
 )
 async def accept(context: CommandContext, reason: str, machine: str | None) -> Reports:
     await context.wait_for_sync()
-    for report in _accepted(machine, await context.network.accept_audit_log(reason, machine)):
+    for report in _acceptance_reports(machine, await context.network.accept_audit_log(reason, machine)):
         yield report
 
 
-def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
+def _acceptance_reports(machine: str | None, reach: Reach) -> Iterator[Report]:
     line = f"started a new audit log on {machine or 'this machine'}; the old files are in HOME/MESH/ended-audit"
     return decision_reports(Report("audit_accepted", [line], {"machine": machine}), reach)
 
@@ -317,23 +330,32 @@ async def search(
     # This case occurs only at a node's prompt. In a shell, ``search_on_disk`` has already answered.
     if not every:
         files = keystore_of(context.config).audit()
-        for report in deduplicated(
-            map(entry_report, await asyncio.to_thread(lambda: list(query.find(files.entries()))))
-        ):
+        local_entries = await asyncio.to_thread(lambda: list(query.find(files.entries())))
+        for report in deduplicated(map(entry_report, local_entries)):
             yield report
         return
     await context.wait_for_sync()
     found = await context.network.search_audit_logs(query, context.timeout_s)
-    machines = [(each.node_id.partition("/")[0], each) for each in found]
-    entries = [(entry, machine) for machine, each in machines for entry in each.entries]
-    entries.sort(key=lambda each: each[0].at_ms)
-    for report in deduplicated(entry_report(entry, machine) for entry, machine in entries):
+    for report in _merged_reports(found):
         yield report
-    for machine, each in machines:
-        if each.trouble and each.unreached is None:
-            yield Report("", [f"! {machine}: {each.trouble}"], beside_output=True, is_for_logs=True)
-    for report in unreached_reports(zmesh.security.Reach((), tuple(filter(None, (each.unreached for each in found))))):
-        yield report
+
+
+def _merged_reports(answers: Sequence[AuditFindings]) -> Iterator[Report]:
+    """Report the entries of all machines by time, and then the machines whose logs could not be searched in full."""
+    entries: list[tuple[AuditEntry, str]] = []
+    problems = []
+    unreached = []
+    for answer in answers:
+        machine, _, _ = answer.node_id.partition("/")
+        entries += [(entry, machine) for entry in answer.entries]
+        if answer.unreached is not None:
+            unreached.append(answer.unreached)
+        elif answer.trouble:
+            problems.append(Report("", [f"! {machine}: {answer.trouble}"], beside_output=True, is_for_logs=True))
+    entries.sort(key=lambda entry_and_machine: entry_and_machine[0].at_ms)
+    yield from deduplicated(entry_report(entry, machine) for entry, machine in entries)
+    yield from problems
+    yield from unreached_reports(zmesh.security.Reach((), tuple(unreached)))
 
 
 @disk_command("audit follow", "print entries as they are written, until interrupted", WORDS, REFUSED, is_endless=True)
@@ -377,19 +399,23 @@ def deduplicated(reports: Iterable[Report]) -> Iterator[Report]:
 
 def entry_report(entry: AuditEntry, machine: str = "") -> Report:
     """An entry as one line: time, machine if given, event, actor, target and outcome."""
-    who = (
-        f"{entry.who} ({entry.key})"
-        if entry.key and entry.event is not zmesh.security.AuditEvent.NODE_STARTED
-        else entry.who
-    )
+    who = entry.who
+    if entry.key and entry.event is not zmesh.security.AuditEvent.NODE_STARTED:
+        who += f" ({entry.key})"
     where = f"on {machine}" if machine else ""
     parts = [clock_time(entry.at_ms), where, entry.event, who, entry.target]
     line = "  ".join(part for part in parts if part)
     why = ", ".join(part for part in (entry.outcome, entry.rule) if part)
-    more = ": ".join(part for part in (why, entry.detail) if part)
-    times = f" ({entry.count:,} times)" if entry.count > 1 else ""
-    fields = {**msgspec.to_builtins(entry), **({"machine": machine} if machine else {})}
-    return Report("entry", [f"{line}{'  -- ' if more else ''}{more}{times}"], fields)
+    explanation = ": ".join(part for part in (why, entry.detail) if part)
+    if explanation:
+        line += f"  -- {explanation}"
+    if entry.count > 1:
+        line += f" ({entry.count:,} times)"
+
+    fields = msgspec.to_builtins(entry)
+    if machine:
+        fields["machine"] = machine
+    return Report("entry", [line], fields)
 
 
 # RFC 5424 defines these numbers: two severities, and the facility for audit logs.

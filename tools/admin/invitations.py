@@ -74,29 +74,33 @@ def invite_on_disk(
     """Execute ``invite`` in a shell. A new invitation is printed as only its join string, for scripts."""
     _check_exclusive(is_list, withdraw, InvitationOptions(**options))
     if withdraw is not None:
-        return decide_on_disk(settings, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
+        return decide_on_disk(settings, lambda admin: admin.withdraw(withdraw, now_ms()), _withdrawal_reports)
     if is_list:
         return None if can_reach_mesh(settings) else invite_alone(settings, is_list, withdraw)
     config = settings.network_config()
-    return _make(config, InvitationOptions(**options), _outer_addresses(config)[:MAX_ADDRESSES], for_scripts=True)
+    return _create_invitation(
+        config, InvitationOptions(**options), _external_addresses(config)[:MAX_ADDRESSES], for_scripts=True
+    )
 
 
-def _outer_addresses(config: NetworkConfig) -> list[str]:
+def _external_addresses(config: NetworkConfig) -> list[str]:
     """The addresses of this machine's nodes, without the loopback addresses that they add for each other."""
     keystore = keystore_of(config)
-    return [
-        address
-        for node in (keystore.running() if keystore.exists() else ())
-        for index, address in enumerate(node.addresses)
-        if index == 0 or not address.startswith("tcp://127.0.0.1:")
-    ]
+    if not keystore.exists():
+        return []
+    addresses: list[str] = []
+    for node in keystore.running():
+        # The first address is always kept, because a node may listen only on loopback.
+        addresses += node.addresses[:1]
+        addresses += [address for address in node.addresses[1:] if not address.startswith("tcp://127.0.0.1:")]
+    return addresses
 
 
 def invite_alone(settings: ClientSettings, is_list: bool, withdraw: str | None, **options: Any) -> Iterable[Report]:
     """Withdraw or list invitations without a node, using only this machine's files."""
     if withdraw is not None:
-        return decide_alone(settings, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
-    return _listed(keystore_of(settings.network_config()).inventory().alone(now_ms(), NO_NODE))
+        return decide_alone(settings, lambda admin: admin.withdraw(withdraw, now_ms()), _withdrawal_reports)
+    return _listing_reports(keystore_of(settings.network_config()).inventory().alone(now_ms(), NO_NODE))
 
 
 def _parse_address(text: str) -> str:
@@ -145,20 +149,22 @@ async def invite(
     reports: Iterable[Report]
     if withdraw is not None:
         await context.wait_for_sync()
-        reports = _withdrawn(await network.withdraw_invitation(withdraw, timeout_s=context.timeout_s))
+        reports = _withdrawal_reports(await network.withdraw_invitation(withdraw, timeout_s=context.timeout_s))
     elif is_list:
         await context.wait_for_sync()
-        reports = _listed(await network.inventory(context.timeout_s))
+        reports = _listing_reports(await network.inventory(context.timeout_s))
     else:  # at the prompt
         addresses = network.info().addresses[:MAX_ADDRESSES]
         reports = await asyncio.to_thread(
-            _make, context.config, InvitationOptions(**options), addresses, for_scripts=False
+            _create_invitation, context.config, InvitationOptions(**options), addresses, for_scripts=False
         )
     for report in reports:
         yield report
 
 
-def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
+def _create_invitation(
+    config: NetworkConfig, options: InvitationOptions, own: Sequence[str], *, for_scripts: bool
+) -> list[Report]:
     """Create an invitation. ``own`` lists this machine's addresses, which are used unless --address is given."""
     keystore = keystore_of(config)
     authority = keystore.authority()
@@ -190,34 +196,36 @@ def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str],
     return [Report("invitation", lines, fields), *warning_reports(warnings)]
 
 
-def _listed(listing: InventoryListing) -> Iterator[Report]:
+def _listing_reports(listing: InventoryListing) -> Iterator[Report]:
     heads = ["ID", "STATE", "CREATED ON", "UNTIL", "ROLES", "USED BY"]
     lines = table([heads, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
     yield Report("invitations", lines, {"invitations": msgspec.to_builtins(listing.invitations)})
     yield from unreached_reports(listing.reach)
 
 
-def _row(each: InvitationStatus) -> list[str]:
-    if not each.left:
-        state = "used"
-    elif each.is_withdrawn:
-        state = "withdrawn"
-    elif each.is_open:
-        state = f"open, uses left: {each.left}"
-    else:
-        state = "expired"
-    users = [zmesh.security.some_of(each.used_by)]
-    if each.is_ephemeral:
-        state = f"{state}, ephemeral"
-    if each.has_unknown_users and each.is_ephemeral:
-        users.append("forgotten machines")
-    elif each.has_unknown_users:
-        users.append("possibly others")
-    roles = ", ".join(each.roles) or "-"
-    return [each.id, state, each.by or "?", clock_time(each.expires_ms), roles, ", ".join(filter(None, users)) or "-"]
+def _row(invitation: InvitationStatus) -> list[str]:
+    state = _state_of(invitation)
+    if invitation.is_ephemeral:
+        state += ", ephemeral"
+    users = [zmesh.security.some_of(invitation.used_by)]
+    if invitation.has_unknown_users:
+        users.append("forgotten machines" if invitation.is_ephemeral else "possibly others")
+    used_by = ", ".join(filter(None, users)) or "-"
+    roles = ", ".join(invitation.roles) or "-"
+    return [invitation.id, state, invitation.by or "?", clock_time(invitation.expires_ms), roles, used_by]
 
 
-def _withdrawn(outcome: Outcome) -> Iterator[Report]:
+def _state_of(invitation: InvitationStatus) -> str:
+    if not invitation.left:
+        return "used"
+    if invitation.is_withdrawn:
+        return "withdrawn"
+    if invitation.is_open:
+        return f"open, uses left: {invitation.left}"
+    return "expired"
+
+
+def _withdrawal_reports(outcome: Outcome) -> Iterator[Report]:
     (invitation,) = outcome.withdrawn
     lines = [f"withdrew the invitation {invitation.id} of {invitation.by or 'this machine'}"]
     if invitation.used_by:

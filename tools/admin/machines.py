@@ -3,6 +3,9 @@
 Each change to a machine, such as a revocation, is a *decision* that the certificate authority signs, and that all nodes
 must learn of. Normally, a running node makes the decision and sends it to the others. If no node can be reached,
 ``decide_alone`` stores the decision on this machine, and the next node that starts here sends it.
+
+So each such command has three entry points. In a shell, ``on_disk`` runs first, and returns None if the mesh should be
+joined. The async function then runs on a node. ``alone`` is the fallback if no node answers.
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ def machines_alone(settings: ClientSettings) -> Iterator[Report]:
     listed_as="machines",
 )
 async def machines(context: CommandContext) -> Reports:
-    """List the machines. The JSON has the fields of ``Machine``, and ``lacks``, a note from ``_LACKS``."""
+    """List the machines. The JSON has the fields of ``Machine``, and ``lacks``, a note from ``_SYNC_NOTES``."""
     await context.wait_for_sync()
     network = context.network
     timeout_s = context.timeout_s
@@ -125,7 +128,7 @@ async def machines(context: CommandContext) -> Reports:
 
 
 # These notes explain why a machine may lack the latest decisions. The keys are values of ``Unreached.cause``.
-_LACKS = {
+_SYNC_NOTES = {
     "silent": "has not confirmed the latest changes",
     "not_stored": "cannot store revocations or policies",
     "earlier_version": "ignores revocations and policies",
@@ -134,13 +137,13 @@ _LACKS = {
 
 def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator[Report]:
     unreached = reach.unreached if reach else ()
-    lack_by_machine = {_machine_name(node.node_id): _LACKS.get(node.cause, "") for node in unreached}
-    lacks = ["" if machine.is_revoked else lack_by_machine.get(machine.name, "") for machine in listing.machines]
+    note_by_machine = {_machine_name(node.node_id): _SYNC_NOTES.get(node.cause, "") for node in unreached}
+    notes = ["" if machine.is_revoked else note_by_machine.get(machine.name, "") for machine in listing.machines]
     heads = ["MACHINE", "ROLES", "VERSION", "LAST CONTACT", "CERTIFIED UNTIL", "KEY", "NOTES"]
-    head, *lines = table([heads, *map(_machine_row, listing.machines, lacks)])
+    head, *lines = table([heads, *map(_machine_row, listing.machines, notes)])
     yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
-    for line, machine, lack in zip(lines, listing.machines, lacks, strict=True):
-        yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": lack})
+    for line, machine, note in zip(lines, listing.machines, notes, strict=True):
+        yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": note})
     yield from warning_reports(zmesh.security.warnings_about(listing.machines))
     yield from unreached_reports(listing.reach)
 
@@ -158,7 +161,7 @@ def _last_contact(machine: Machine) -> str:
     return "never" if machine.admitted_ms else "?"
 
 
-def _machine_row(machine: Machine, lack: str) -> list[str]:
+def _machine_row(machine: Machine, sync_note: str) -> list[str]:
     notes = []
     if machine.is_revoked:
         notes.append("revoked")
@@ -170,8 +173,8 @@ def _machine_row(machine: Machine, lack: str) -> list[str]:
         notes.append("CA")
     if machine.home:
         notes.append(f"on {machine.home}")
-    if lack:
-        notes.append(lack)
+    if sync_note:
+        notes.append(sync_note)
     return [
         machine.name or "?",
         "?" if machine.roles is None else ", ".join(machine.roles) or "-",
@@ -198,7 +201,7 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
     return found
 
 
-def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
+def _role_reports(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
     name = _machine_name(outcome.rulings[0].name)
     noun = "roles" if len(roles) > 1 else "role"
     has = f"only the {noun} {', '.join(roles)}" if roles else "no role"
@@ -208,7 +211,7 @@ def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
 
 def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, ReportOutcome]:
     chosen = _chosen_roles(roles, none)
-    return lambda admin: admin.set_roles(node, chosen, {}, now_ms()), partial(_roles_set, chosen)
+    return lambda admin: admin.set_roles(node, chosen, {}, now_ms()), partial(_role_reports, chosen)
 
 
 @network_command(
@@ -224,14 +227,14 @@ def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Rep
 async def role(context: CommandContext, node: str, roles: Sequence[str], none: bool) -> Reports:
     chosen = _chosen_roles(roles, none)
     await context.wait_for_sync()
-    for report in _roles_set(chosen, await context.network.set_roles(node, chosen, timeout_s=context.timeout_s)):
+    for report in _role_reports(chosen, await context.network.set_roles(node, chosen, timeout_s=context.timeout_s)):
         yield report
 
 
 # -- revoking ----------------------------------------------------------------------------------------------------------
 
 
-def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
+def _revocation_reports(node: str, outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name or node
     lines = [f"{name} is revoked: other nodes close their connections to it, and refuse new ones"]
     for invitation in outcome.withdrawn:
@@ -261,7 +264,7 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
 
 
 def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
-    return lambda admin: admin.revoke(node, {}, now_ms()), partial(_revoked, node)
+    return lambda admin: admin.revoke(node, {}, now_ms()), partial(_revocation_reports, node)
 
 
 @network_command(
@@ -273,11 +276,11 @@ def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
 )
 async def revoke(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
-    for report in _revoked(node, await context.network.revoke(node, timeout_s=context.timeout_s)):
+    for report in _revocation_reports(node, await context.network.revoke(node, timeout_s=context.timeout_s)):
         yield report
 
 
-def _reinstated(outcome: Outcome) -> Iterator[Report]:
+def _reinstatement_reports(outcome: Outcome) -> Iterator[Report]:
     names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
     report = Report(
         "reinstated", [f"{', '.join(names)} is reinstated, and can reconnect with its existing keys"], {"nodes": names}
@@ -286,7 +289,7 @@ def _reinstated(outcome: Outcome) -> Iterator[Report]:
 
 
 def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
-    return lambda admin: admin.reinstate(node, now_ms()), _reinstated
+    return lambda admin: admin.reinstate(node, now_ms()), _reinstatement_reports
 
 
 @network_command(
@@ -298,7 +301,7 @@ def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
 )
 async def reinstate(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
-    for report in _reinstated(await context.network.reinstate(node, timeout_s=context.timeout_s)):
+    for report in _reinstatement_reports(await context.network.reinstate(node, timeout_s=context.timeout_s)):
         yield report
 
 
@@ -323,7 +326,7 @@ def revoked(settings: ClientSettings) -> list[Report]:
 # -- forgetting --------------------------------------------------------------------------------------------------------
 
 
-def _forgotten(outcome: Outcome) -> Iterator[Report]:
+def _removal_reports(outcome: Outcome) -> Iterator[Report]:
     name = _machine_name(outcome.rulings[0].name)
     lines = [
         f"{name} was removed from the mesh: its certificate is no longer valid, and its name can be reused",
@@ -333,7 +336,7 @@ def _forgotten(outcome: Outcome) -> Iterator[Report]:
 
 
 def _forget(node: str) -> tuple[Decide, ReportOutcome]:
-    return lambda admin: admin.forget(node, {}, now_ms()), _forgotten
+    return lambda admin: admin.forget(node, {}, now_ms()), _removal_reports
 
 
 @network_command(
@@ -346,5 +349,5 @@ def _forget(node: str) -> tuple[Decide, ReportOutcome]:
 )
 async def forget(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
-    for report in _forgotten(await context.network.forget(node, timeout_s=context.timeout_s)):
+    for report in _removal_reports(await context.network.forget(node, timeout_s=context.timeout_s)):
         yield report

@@ -3,6 +3,9 @@
 The policy is a TOML file that says who may do what. The policy that the nodes enforce is *in force*. A policy can also
 be *observed*, which is a dry run: the nodes only count what it would refuse. A mesh can have one of each at a time. An
 empty text stands for no policy, which allows everything.
+
+In a ``PolicyStatus``, ``text`` is normally the policy in force, and ``observed_text`` is that of the dry run. If there
+is only a dry run, ``is_observed`` is true, and ``text`` is the observed policy too.
 """
 
 from __future__ import annotations
@@ -99,10 +102,8 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
         return
     if file.name != POLICY.name:
         raise UsageError("give a policy file or --observed, not both")
-    await context.wait_for_sync()
-    if not (text := (await context.network.policy_status()).observed_text):
-        raise UsageError(NONE_OBSERVED)
-    for report in await put_in_force(context, text.encode(), "the observed policy", "in force"):
+    text = await _observed_policy(context)
+    for report in await put_in_force(context, text, "the observed policy", "in force"):
         yield report
 
 
@@ -136,11 +137,11 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         for report in await put_in_force(context, b"", "", "no longer observed", observe=True):
             yield report
     else:
-        for report in chain(_refusals(status), unreached_reports(await _not_counted(context, status))):
+        for report in chain(_refusal_reports(status), unreached_reports(await _unreported_nodes(context, status))):
             yield report
 
 
-async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
+async def _unreported_nodes(context: CommandContext, status: PolicyStatus) -> Reach:
     """The nodes whose refusals are missing in a status."""
     silent = [
         zmesh.security.Unreached(name, "silent", "did not report its refusals for this policy")
@@ -151,7 +152,7 @@ async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
     return zmesh.security.Reach((), (*silent, *(node for node in off if node.node_id not in status.missing)))
 
 
-def _refusals(status: PolicyStatus) -> list[Report]:
+def _refusal_reports(status: PolicyStatus) -> list[Report]:
     """A report for each kind of refusal. Those that the observed policy would change come first."""
     refusals = sorted(status.refusals, key=lambda refusal: refusal.observed, reverse=True)
     rows = table([[f"{_verb(refusal, status)} {refusal.count:,} x", _who_did_what(refusal)] for refusal in refusals])
@@ -161,13 +162,11 @@ def _refusals(status: PolicyStatus) -> list[Report]:
     ]
     if not status.text:
         reports.append(Report("", [ALL_ALLOWED]))
-    elif not any(_was_allowed(refusal, status) or not status.observed_text for refusal in refusals):
-        if not status.observed_text:
-            line = "nothing refused so far"
-        elif status.is_observed:
-            line = "nothing would be refused so far"
-        else:
-            line = "nothing more would be refused so far"
+    elif not status.observed_text:
+        if not refusals:
+            reports.append(Report("", ["nothing refused so far"]))
+    elif not any(_was_allowed(refusal, status) for refusal in refusals):
+        line = "nothing would be refused so far" if status.is_observed else "nothing more would be refused so far"
         reports.append(Report("", [line]))
     return reports
 
@@ -208,20 +207,19 @@ async def put_in_force(
     except zmesh.security.PolicyError as error:
         raise zmesh.security.PolicyError(name, error.problems) from None
     # If the policy has changed, but not to our text, then a concurrent change by another machine has won.
-    current = status.observed_text if observe else _in_force(status)
-    if status.number != before.number and (
-        bool(current) != bool(text) or not text.decode("utf-8-sig").startswith(current)
-    ):
+    current = status.observed_text if observe else _enforced_text(status)
+    if status.number != before.number and not _is_same_policy(current, text):
         raise NetworkError(
             "another machine changed the policy in the meantime: check 'zmesh policy history', and try again"
         )
+
     enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
-    lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_unenforced(status)]
-    changes = await _changes(_in_force(before).encode(), text) if text and _in_force(before) else []
+    lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_outdated_node_lines(status)]
+    changes = await _changes(_enforced_text(before).encode(), text) if text and _enforced_text(before) else []
     lines += [f"  {change}" for change in changes[:SHOWN_CHANGES]]
     if len(changes) > SHOWN_CHANGES:
         lines.append(f"  and {show_count(len(changes) - SHOWN_CHANGES, 'more change')}")
-    if observe and _in_force(status):
+    if observe and _enforced_text(status):
         advice = "; 'zmesh policy apply --observed' replaces it" if text else ""
         lines.append(f"the enforced policy is unchanged{advice}")
     elif before.observed_text and not observe and before.observed_text != status.text:
@@ -230,12 +228,19 @@ async def put_in_force(
     return decision_reports(report, status.reach, status.warnings, says_where=True)
 
 
-def _in_force(status: PolicyStatus) -> str:
+def _is_same_policy(reported: str, sent: bytes) -> bool:
+    """Whether the text in a status is the policy that was sent, or its beginning."""
+    if not reported or not sent:
+        return not reported and not sent
+    return sent.decode("utf-8-sig").startswith(reported)
+
+
+def _enforced_text(status: PolicyStatus) -> str:
     """The text of the enforced policy, or "" if there is none."""
     return "" if status.is_observed else status.text
 
 
-def _unenforced(status: PolicyStatus) -> list[str]:
+def _outdated_node_lines(status: PolicyStatus) -> list[str]:
     old = [node.node_id for node in status.nodes if not node.enforces]
     return [f"not enforced by {', '.join(old)}: upgrade zmesh there"] if old and status.text else []
 
@@ -278,7 +283,7 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
     if waiting := [name for name in status.missing if name not in others]:
         about.append(f"# not enforced yet on {zmesh.security.some_of(waiting)}")
-    about += [f"# {line}" for line in _unenforced(status)]
+    about += [f"# {line}" for line in _outdated_node_lines(status)]
     yield Report("", about, beside_output=True)
     if others:
         yield Report("", [f"# {elsewhere}"], beside_output=True, is_for_logs=True)
@@ -308,9 +313,12 @@ def signed_again(outcome: Outcome, machine: str) -> list[str]:
 
 
 async def _changes(old: bytes, new: bytes) -> list[str]:
+    """Describe how the permissions of two policies differ, with a line for each change."""
+
     def compare() -> list[str]:
-        read = zmesh.security.read_policy
-        return zmesh.security.compare_policies(*(read(text, is_signed=True) if text else None for text in (old, new)))
+        old_policy = zmesh.security.read_policy(old, is_signed=True) if old else None
+        new_policy = zmesh.security.read_policy(new, is_signed=True) if new else None
+        return zmesh.security.compare_policies(old_policy, new_policy)
 
     return await asyncio.to_thread(compare)
 
@@ -320,13 +328,19 @@ async def _history(context: CommandContext) -> list[PolicyOrder]:
     return await context.network.policy_history()
 
 
+async def _observed_policy(context: CommandContext) -> bytes:
+    """Return the policy of the current dry run. Raises ``UsageError`` if there is none."""
+    await context.wait_for_sync()
+    status = await context.network.policy_status()
+    if not status.observed_text:
+        raise UsageError(NONE_OBSERVED)
+    return status.observed_text.encode()
+
+
 async def _text_of(context: CommandContext, version: str) -> bytes:
     """A policy of the history, or the observed one. Raises ``UsageError``."""
     if version == "observed":
-        await context.wait_for_sync()
-        if not (text := (await context.network.policy_status()).observed_text):
-            raise UsageError(NONE_OBSERVED)
-        return text.encode()
+        return await _observed_policy(context)
     for order in await _history(context):
         if version_of(order.text) == version.lower():
             return order.text
@@ -394,7 +408,7 @@ async def diff(context: CommandContext, one: Path, other: Path | None) -> Report
     else:
         await context.wait_for_sync()
         status = await context.network.policy_status()
-        old = _in_force(status).encode()
+        old = _enforced_text(status).encode()
         new = await text_of(one)
         about = f"from {'the policy in force' if old else 'no policy'} to {one.name}"
     changes = await _changes(old, new)

@@ -72,10 +72,12 @@ def make_on_disk(
 ) -> list[Report]:
     """Create a token. Only the token goes to standard output, for scripts; its usage goes to standard error."""
     key = _public_key(public_key)
-    return _make(settings.network_config(), name, valid, role, may, curve=curve, public_key=key, key_format=key_format)
+    return _create_token(
+        settings.network_config(), name, valid, role, may, curve=curve, public_key=key, key_format=key_format
+    )
 
 
-def _make(
+def _create_token(
     config: NetworkConfig,
     name: str | None = None,
     valid: float = VALID_S,
@@ -88,17 +90,21 @@ def _make(
 ) -> list[Report]:
     tokens = _tokens(config)
     keystore = keystore_of(config)
-    warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
+    unique_roles = list(dict.fromkeys(role))
+    role_warnings = keystore.inventory().warnings_of(unique_roles) if keystore.policy() else ()
+    warnings = warning_reports(role_warnings)
     server_key = _server_key(tokens, key_format, is_key=curve or public_key is not None)
     if public_key is not None:
         secret = ""
         token = tokens.register_key(public_key, name, now_ms(), valid, role, may)
+    elif curve:
+        secret, token = tokens.make_key(name, now_ms(), valid, role, may)
     else:
-        secret, token = (tokens.make_key if curve else tokens.make)(name, now_ms(), valid, role, may)
+        secret, token = tokens.make(name, now_ms(), valid, role, may)
     notes = []
     if role and not keystore.policy():
         notes.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
-    return [*_show(config, token, secret, server_key, key_format, notes), *warnings]
+    return [*_new_token_reports(config, token, secret, server_key, key_format, notes), *warnings]
 
 
 def _public_key(given: str | Path | None) -> str | None:
@@ -130,24 +136,36 @@ def _server_key(tokens: Tokens, key_format: str | None, *, is_key: bool) -> str:
     """
     if key_format is not None and not is_key:
         raise UsageError("--format applies only to CURVE keys, and this is a bearer token")
-    return tokens.server_keys()[0].decode() if is_key else ""
+    if not is_key:
+        return ""
+    public_key, _ = tokens.server_keys()
+    return public_key.decode()
 
 
-def _show(
+def _new_token_reports(
     config: NetworkConfig, token: Token, secret: str, server_key: str, key_format: str | None, notes: Sequence[str]
 ) -> list[Report]:
     """Report a new or renewed token. A registered key has no ``secret``."""
     once = ", and will not be shown again" if secret else ""
     lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}{once}", *notes]
-    if not token.is_key:
-        url = next(iter(keystore_of(config).gateways()), None)
-        if url is not None:
-            lines += [
-                f"in a browser:  {url}/#{secret}",
-                f"in a shell:    curl -H 'Authorization: Bearer {secret}' {url}/v1/nodes",
-            ]
-        return [Report("token", [secret], {"token": secret, **_fields(token)}), Report("", lines, beside_output=True)]
-    keys = {"server_key": server_key, "public_key": token.digest.decode()} | ({"secret_key": secret} if secret else {})
+    if token.is_key:
+        return _curve_key_reports(token, secret, server_key, key_format, lines)
+    url = next(iter(keystore_of(config).gateways()), None)
+    if url is not None:
+        lines += [
+            f"in a browser:  {url}/#{secret}",
+            f"in a shell:    curl -H 'Authorization: Bearer {secret}' {url}/v1/nodes",
+        ]
+    return [Report("token", [secret], {"token": secret, **_fields(token)}), Report("", lines, beside_output=True)]
+
+
+def _curve_key_reports(
+    token: Token, secret: str, server_key: str, key_format: str | None, lines: Sequence[str]
+) -> list[Report]:
+    """Report CURVE keys as variables such as ``CURVE_SERVERKEY``, followed by the explanatory ``lines``."""
+    keys = {"server_key": server_key, "public_key": token.digest.decode()}
+    if secret:
+        keys["secret_key"] = secret
     # Docker would take quotes as part of the value, and neither Docker nor systemd knows ``export``.
     form = "CURVE_{}={}" if key_format == "env" else "export CURVE_{}='{}'"
     variables = [form.format(field.replace("_", "").upper(), key) for field, key in keys.items()]
@@ -194,7 +212,7 @@ def _show(
 )
 async def make_token(context: CommandContext, name: str | None = None) -> Reports:
     """Create a token at a node's prompt. The token has the same rights as this machine."""
-    for report in await asyncio.to_thread(_make, context.config, name):
+    for report in await asyncio.to_thread(_create_token, context.config, name):
         yield report
 
 
@@ -225,7 +243,7 @@ def renew_token(
         for each in tokens.all(now_ms())
         if each.name == name and each != token
     ]
-    return _show(config, token, secret, server_key, key_format, notes)
+    return _new_token_reports(config, token, secret, server_key, key_format, notes)
 
 
 def list_on_disk(settings: ClientSettings, every: bool = False) -> list[Report]:
@@ -238,21 +256,23 @@ def _list(config: NetworkConfig, *, every: bool = False) -> list[Report]:
     latest = {token.name: token for token in known}
     now = now_ms()
     found = [token for token in known if now < token.expires_ms or token is latest[token.name]]
-    rows = table(
-        [
-            [
-                token.name,
-                f"{'until' if now < token.expires_ms else 'expired'} {clock_time(token.expires_ms)}",
-                _rights(token) if token is latest[token.name] else "its secret before a renewal",
-            ]
-            for token in found
-        ]
-    )
-    # Scripts take every token on standard output to be valid.
-    return [
-        Report("token", [row], _fields(token)) if every or now < token.expires_ms else warning_reports([row])[0]
-        for row, token in zip(rows, found, strict=True)
-    ] or [Report("", ["no tokens: create one with 'zmesh token'"])]
+    if not found:
+        return [Report("", ["no tokens: create one with 'zmesh token'"])]
+
+    rows = []
+    for token in found:
+        validity = "until" if now < token.expires_ms else "expired"
+        rights = _rights(token) if token is latest[token.name] else "its secret before a renewal"
+        rows.append([token.name, f"{validity} {clock_time(token.expires_ms)}", rights])
+
+    reports = []
+    for line, token in zip(table(rows), found, strict=True):
+        if every or now < token.expires_ms:
+            reports.append(Report("token", [line], _fields(token)))
+        else:
+            # An expired token goes to standard error, because scripts take those on standard output to be valid.
+            reports += warning_reports([line])
+    return reports
 
 
 @network_command(

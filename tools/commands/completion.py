@@ -13,13 +13,15 @@ from zmesh.tools.framework.options import GROUPS, Argument, ClientSettings, disk
 SHELLS = ("bash", "zsh", "fish")
 
 
-def _known(shell: str) -> str:
+def _checked_shell(shell: str) -> str:
     if shell not in SHELLS:
         raise ValueError(shell)
     return shell
 
 
-SHELL = Argument("shell", "the shell to print the script for", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
+SHELL = Argument(
+    "shell", "the shell to print the script for", "|".join(SHELLS), parse_as(_checked_shell, "bash, zsh or fish")
+)
 
 
 @disk_command("completion", "print a tab completion script for your shell", SHELL)
@@ -43,23 +45,25 @@ def _words() -> Iterator[tuple[str, list[Completion]]]:
     """For each start of a command line, the words that may follow."""
     yield "zmesh-node", _flags(NODE_SETTINGS)
     commands = {name: command for name, command in listed_commands().items() if command.in_shell}
-    inner: dict[str, list[Completion]] = {group: [] for group in GROUPS}
+    subcommands: dict[str, list[Completion]] = {group: [] for group in GROUPS}
     for name, command in commands.items():
         group, _, last = name.rpartition(" ")
         if group:
-            inner[group].append(Completion(last, command.help))
+            subcommands[group].append(Completion(last, command.help))
         own = {word.text: word for argument in command.all_arguments() for word in _words_of(argument)}
         yield f"zmesh {name}", [*own.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in own)]
-    for group, words in inner.items():
+    for group, words in subcommands.items():
         yield f"zmesh {group}", words
     plain = [Completion(name, command.help) for name, command in commands.items() if " " not in name]
     yield "zmesh", plain + [Completion(group, text) for group, text in GROUPS.items()] + _flags(CLIENT_SETTINGS)
 
 
 def _words_of(argument: Argument) -> list[Completion]:
+    # A metavar such as "on|off" lists the possible values.
     choices = argument.metavar.split("|") if re.fullmatch(r"[a-z]+(\|[a-z]+)+", argument.metavar) else []
     if argument.name.startswith("--"):
-        return [Completion(argument.name, argument.help, argument.options.get("action") != "store_true", choices)]
+        takes_value = argument.options.get("action") != "store_true"
+        return [Completion(argument.name, argument.help, takes_value, choices)]
     return [Completion(choice, argument.help) for choice in choices]
 
 
@@ -77,39 +81,46 @@ def _script(shell: str) -> str:
     # ``valued`` maps each command to those of its options that take a value.
     valued = {line: _joined(word for word in words if word.takes_value) for line, words in known.items()}
     if shell == "fish":
-        cases = "".join(f"    case '{line}'; echo ' {options} '\n" for line, options in valued.items())
-        offers = [
-            f"complete -c {line.split()[0]} -f -n '_zmesh_at {line}' -a '{word.text}' -d '{_plain(word.help)}'\n"
-            for line, words in known.items()
-            for word in words
-        ]
-        offers += [
-            f"complete -c {program} -f -n '_zmesh_at {option}' -a '{values}'\n"
-            for program in ("zmesh", "zmesh-node")
-            for option, values in choices.items()
-        ]
-        return _FISH % cases + "".join(offers)
-    cases = "".join(
-        f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in known.items()
-    )
-    values = "".join(f"    {option}) words='{values}' ;;\n" for option, values in choices.items())
-    script = _BASH % (cases, values)
+        return _fish_script(known, valued, choices)
+    script = _bash_script(known, valued, choices)
     # zsh runs the script for bash, through its compatibility layer.
     return _ZSH + script if shell == "zsh" else script
+
+
+def _fish_script(known: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
+    cases = "".join(f"    case '{line}'; echo ' {options} '\n" for line, options in valued.items())
+    rules = []
+    for line, words in known.items():
+        program = line.split()[0]
+        for word in words:
+            description = _without_quotes(word.help)
+            rules.append(f"complete -c {program} -f -n '_zmesh_at {line}' -a '{word.text}' -d '{description}'\n")
+    for program in ("zmesh", "zmesh-node"):
+        for option, values in choices.items():
+            rules.append(f"complete -c {program} -f -n '_zmesh_at {option}' -a '{values}'\n")
+    return _FISH % cases + "".join(rules)
+
+
+def _bash_script(known: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
+    command_cases = "".join(
+        f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in known.items()
+    )
+    option_cases = "".join(f"    {option}) words='{values}' ;;\n" for option, values in choices.items())
+    return _BASH % (command_cases, option_cases)
 
 
 def _joined(words: Iterable[Completion]) -> str:
     return " ".join(word.text for word in words)
 
 
-def _plain(text: str) -> str:
+def _without_quotes(text: str) -> str:
     """Remove quotation marks, so that the text can be quoted."""
     return text.replace("'", "")
 
 
 _ZSH = "autoload -U +X compinit && compinit\nautoload -U +X bashcompinit && bashcompinit\n"
-# Both scripts read the words before the cursor. They skip the values of options, and a word that continues a known
-# command becomes part of ``line``. ``option`` remains if the cursor is at its value. Bash splits --mesh=lab in three.
+# Both scripts scan the words before the cursor. ``line`` collects the command so far, such as "zmesh jobs list".
+# ``option`` is set while the next word is an option's value. Bash passes --mesh=lab as three words.
 _BASH = """\
 _zmesh_command() {
   case $1 in

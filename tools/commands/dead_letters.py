@@ -58,8 +58,8 @@ EXIT_POLL_S: Final = 0.05
 # These tables of a journal are empty until the node stores its first message.
 USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
 HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
-NONE_HERE: Final = Report("", [HINT], is_for_logs=True)
-NO_LETTERS: Final = [Report("", ["no dead letters"]), NONE_HERE]
+EVERYWHERE_HINT: Final = Report("", [HINT], is_for_logs=True)
+NO_LETTERS: Final = [Report("", ["no dead letters"]), EVERYWHERE_HINT]
 
 
 @network_command(
@@ -138,7 +138,7 @@ async def replay_in_node(
     to: int | Capability | None = None,
     every: bool = False,
 ) -> Reports:
-    selected = _found(_chosen("replay", letters, every), await context.network.dead_letters())
+    selected = _resolve_selection(_parse_selection("replay", letters, every), await context.network.dead_letters())
     replayed = await context.network.replay_dead_letters(selected, to=to)
     receiver_exists = not isinstance(to, int) or context.has_agent(to)
     for report in _replay_reports(selected, to, replayed, receiver_exists):
@@ -160,7 +160,7 @@ def _replay_reports(
     line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
     yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
     if not selected:
-        yield NONE_HERE
+        yield EVERYWHERE_HINT
 
 
 def _describe_receiver(to: int | Capability) -> str:
@@ -175,13 +175,13 @@ async def purge_in_node(
     waiting: bool = False,
     to: int | None = None,
 ) -> Reports:
-    selected = _chosen("purge", letters, every)
+    selected = _parse_selection("purge", letters, every)
     _check_exist(selected or [], await context.network.dead_letters())
     for report in _purge_reports(selected, await context.network.purge_dead_letters(selected)):
         yield report
 
 
-def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
+def _parse_selection(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
     """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
     # Exactly one of the two must be given.
     if bool(letters) == every:
@@ -205,13 +205,15 @@ async def _act_everywhere(
 
     if local.get("waiting") or local.get("to") is not None:
         raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
-    chosen = None if action == "list" else _chosen(action, letters, every)
+    chosen = None if action == "list" else _parse_selection(action, letters, every)
     if chosen and not node:
         raise UsageError("each node numbers its own dead letters: add --node NAME, or use --all")
     await context.wait_for_sync()
     results, unreached = await node_of(context.network).letters.ask(action, node or "", chosen or [], context.timeout_s)
     if not results and not unreached:
         raise UsageError(f"the mesh has no node {node!r} with stored messages ('zmesh members' lists the running ones)")
+
+    # This is both the verb in each node's line and the name of its JSON event. A list needs neither.
     done = {"list": "", "replay": "replayed", "purge": "purged"}[action]
     found = sorted((result for result in results if result.count), key=lambda result: result.node_id)
     for result in found:
@@ -228,7 +230,11 @@ async def _act_everywhere(
 def _subcommand(
     action: str, text: str, *own: Argument, in_node: Callable[..., Reports]
 ) -> Callable[[OnDiskT], OnDiskT]:
-    """Like ``disk_command``, and adds the options that choose the nodes."""
+    """Register ``dead-letters ACTION``, with the options ``--node`` and ``--everywhere`` before its ``own`` ones.
+
+    The decorated function is the variant for the disk, and ``in_node`` is the one for a running node. Neither is called
+    with ``--everywhere``, which ``_act_everywhere`` handles.
+    """
 
     def add(on_disk: OnDiskT) -> OnDiskT:
         def run(context: CommandContext, everywhere: bool, **arguments: Any) -> Reports:
@@ -260,7 +266,7 @@ LETTERS = Argument(
 )
 def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
-        return _with_stopped(settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
+        return _with_stopped_node(settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
     return _with_letters(
         settings,
         node,
@@ -280,10 +286,10 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
 def replay_on_disk(
     settings: ClientSettings, node: str | None, letters: Sequence[int], to: int | Capability | None, every: bool = False
 ) -> list[Report]:
-    chosen = _chosen("replay", letters, every)
+    chosen = _parse_selection("replay", letters, every)
 
     def replay(stored: StoredDeadLetters | None) -> list[Report]:
-        selected = _found(chosen, stored.all() if stored else [])
+        selected = _resolve_selection(chosen, stored.all() if stored else [])
         if isinstance(to, Capability):
             raise UsageError(
                 f"the node is stopped, so it cannot choose an agent with the capability {to.name}: start it first, or "
@@ -294,10 +300,10 @@ def replay_on_disk(
         if to is not None:
             line = f"{replayed} of {len(selected)} will be sent to agent {to} when the node starts"
         report = Report("replayed", [line], {"letters": selected, "replayed": replayed})
-        return [report] if selected else [report, NONE_HERE]
+        return [report] if selected else [report, EVERYWHERE_HINT]
 
     def replay_running(running: FileClient) -> list[Report]:
-        selected = _found(chosen, running.dead_letters())
+        selected = _resolve_selection(chosen, running.dead_letters())
         return list(_replay_reports(selected, to, *running.replay(selected, to)))
 
     return _with_letters(settings, node, replay, replay_running)
@@ -326,10 +332,10 @@ def purge_on_disk(
                 "--waiting deletes all undelivered messages, or with --to AGENT those for one agent: omit the other "
                 "arguments"
             )
-        return _with_stopped(settings, node, lambda stored: _purge_waiting(stored, to))
+        return _with_stopped_node(settings, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
         raise UsageError("--to only applies to undelivered messages: add --waiting")
-    selected = _chosen("purge", letters, every)
+    selected = _parse_selection("purge", letters, every)
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
         _check_exist(selected or [], stored.all() if stored else [])
@@ -344,7 +350,7 @@ def purge_on_disk(
 
 def _purge_reports(selected: list[int] | None, purged: int) -> list[Report]:
     report = Report("purged", [f"{purged} purged"], {"letters": selected, "purged": purged})
-    return [report, NONE_HERE] if selected is None and not purged else [report]
+    return [report, EVERYWHERE_HINT] if selected is None and not purged else [report]
 
 
 def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
@@ -376,13 +382,14 @@ def _with_letters(
     if node is None:
         node = _node_with_letters(settings)
     try:
-        return _with_stored(settings, node, on_stopped)
+        return _with_journal(settings, node, on_stopped)
     except NodeIsRunning as error:
         name = error.node_id
     config = settings.network_config()
     pid = next((process.pid for process in keystore_of(config).running() if process.node_id == name), None)
     if pid is None:
-        return _with_stored(settings, node, on_stopped)
+        # The node has stopped in the meantime, so its journal is free now.
+        return _with_journal(settings, node, on_stopped)
     try:
         client = FileClient(
             command_socket_path(config, name).parent, pid, settings.timeout, greeting_s=settings.timeout
@@ -408,17 +415,17 @@ def _node_with_letters(settings: ClientSettings) -> str | None:
     return names[0] if len(names) == 1 else None
 
 
-def _with_stopped(
+def _with_stopped_node(
     settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
-    """Like ``_with_stored``, for ``--waiting``, which works only while the node is stopped."""
+    """Like ``_with_journal``, for ``--waiting``, which works only while the node is stopped."""
     try:
-        return _with_stored(settings, node, act)
+        return _with_journal(settings, node, act)
     except NodeIsRunning as error:
         name = error.node_id
     if not _stop_delivery_process(keystore_of(settings.network_config()), name, settings.timeout):
         raise UsageError(f"the node {name!r} is running, and --waiting needs a stopped one: stop it first")
-    return _with_stored(settings, name, act)
+    return _with_journal(settings, name, act)
 
 
 def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> bool:
@@ -426,12 +433,16 @@ def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> b
 
     Returns whether the node is now stopped. ``zmesh-node`` restarts such a process after a few seconds.
     """
+    # Only a delivery process has this file. Without it, ``pid`` stays 0, which matches no running node.
     pid = 0
     with suppress(KeyError, OSError, ValueError):
         pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
     deadline = time.monotonic() + timeout_s
     is_signalled = False
-    while running := next((process for process in keystore.running() if process.node_id == name), None):
+    while True:
+        running = next((process for process in keystore.running() if process.node_id == name), None)
+        if running is None:
+            return True
         if running.pid != pid or time.monotonic() > deadline:
             return False
         if not is_signalled:
@@ -439,10 +450,9 @@ def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> b
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
         time.sleep(EXIT_POLL_S)
-    return True
 
 
-def _with_stored(
+def _with_journal(
     settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
     """Act on the dead letters of a stopped node, or on None if it has never stored a message.
@@ -460,7 +470,7 @@ def _with_stored(
 
 
 def _used_journals(keystore: Keystore) -> dict[str, Path]:
-    """This machine's journals, except those of store nodes and of stopped nodes that only kept the list of groups."""
+    """Return this machine's journals that may contain messages, by the names of their nodes."""
     running = {node.node_id for node in keystore.running()}
     journals = {name: path for name, path in keystore.journals().items() if not is_store_node(name)}
     return {name: path for name, path in journals.items() if name in running or may_have_rows(path, *USED_TABLES)}
@@ -519,7 +529,7 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
     }
 
 
-def _found(chosen: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
+def _resolve_selection(chosen: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
     """The ids of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
     _check_exist(chosen or [], letters)
     return sorted(letter.letter for letter in letters) if chosen is None else chosen
@@ -529,12 +539,12 @@ def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None
     existing = dict.fromkeys(letter.letter for letter in letters)
     missing = [number for number in selected if number not in existing]
     if missing:
-        problem = f"there is no dead letter {_some(missing)} on this node"
+        problem = f"there is no dead letter {_abbreviated(missing)} on this node"
         if existing:
-            raise UsageError(f"{problem} (existing: {_some(list(existing))})")
+            raise UsageError(f"{problem} (existing: {_abbreviated(list(existing))})")
         raise UsageError(f"{problem} (existing: none): {HINT}")
 
 
-def _some(numbers: list[int]) -> str:
+def _abbreviated(numbers: list[int]) -> str:
     more = f" and {len(numbers) - MAX_NAMED:,} more" if len(numbers) > MAX_NAMED else ""
     return ", ".join(map(str, numbers[:MAX_NAMED])) + more

@@ -23,8 +23,13 @@ COLUMNS = ("DURABLE GROUP", "QUEUE", "RUNNING", "BACKLOG", "OLDEST EVENT", "AGE"
 def group_reports(topics: Sequence[TopicSummary], *, may_summarize: bool) -> list[Report]:
     """The table of the topics' durable groups, the longest backlog first. In JSON, each topic has its groups."""
     groups = dict.fromkeys(group for topic in topics for group in topic.durable_groups)
-    rows = [COLUMNS, *map(_row, sorted(groups, key=lambda group: -group.backlog))]
-    return [Report("", ["", *(first_rows if may_summarize else table)(rows)])] if groups else []
+    if not groups:
+        return []
+    by_backlog = sorted(groups, key=lambda group: -group.backlog)
+    rows = [COLUMNS, *map(_row, by_backlog)]
+    lines = first_rows(rows) if may_summarize else table(rows)
+    # An empty line separates this table from that of the topics.
+    return [Report("", ["", *lines])]
 
 
 def _row(group: DurableGroupSummary) -> list[str]:

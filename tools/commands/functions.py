@@ -181,6 +181,7 @@ async def _call(
     idle_timeout: float | None,
 ) -> Reports:
     """Call a function, and yield its result or its streamed items. ``typed`` is FUNCTION or FUNCTION@NODE."""
+    # The @ could also be part of the function's name. Only a complete registry can tell.
     if not context.has_agent(Capability(typed)) and "@" in typed:
         await context.wait_for_sync()
     to = msgspec.structs.replace(context.capability_of(typed), choice=Choice.LEAST_OUTSTANDING)
@@ -189,8 +190,10 @@ async def _call(
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {typed}' in a shell")
     arguments = arguments_of(name, info.arguments, assignments, files)
-    if warnings := ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments):
+    warnings = ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments)
+    if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
+
     payload = arguments_json(arguments)
     limit: dict[str, Any] = {"timeout_s": context.timeout_s}
     if info.stream or idle_timeout is not None:
@@ -232,6 +235,7 @@ async def _spawn(
     try:
         schema: Schema = (await _fetch_description(context, name)).arguments
     except UnknownFunction:
+        # A job can be queued without a running worker, if the store already knows its function.
         if name not in [counts.function for counts in await jobs.counts()]:
             to = context.capability_of(name)
             if to.node is not None and context.has_agent(Capability(to.name)):
@@ -244,8 +248,10 @@ async def _spawn(
         )
         yield Report("", [line], beside_output=True, is_for_logs=True)
     arguments = arguments_of(name, schema, assignments, files)
-    if warnings := ignored_fields(schema, arguments) + unread_arguments(schema, assignments, arguments):
+    warnings = ignored_fields(schema, arguments) + unread_arguments(schema, assignments, arguments)
+    if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
+
     job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
@@ -288,6 +294,8 @@ async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo
         await context.wait_for_sync()
     if found := await context.network.functions(name):
         return found[0]
+
+    # There is no description. Find the most specific explanation.
     if denial := denial_of(context.network, name):
         raise denial
     if any("function" in agent.metadata for agent in context.network.registry.agents(capability=name)):
@@ -308,12 +316,8 @@ def result_report(event: str, schema: Schema, payload: bytes) -> Report:
         msgspec.msgpack.encode(value)
     except (msgspec.DecodeError, RecursionError, OverflowError):
         value = payload.decode(errors="backslashreplace").rstrip("\n")
-    data = payload.rstrip(b"\n") + b"\n"
-    if isinstance(value, str):
-        data = value.removesuffix("\n").encode() + b"\n"
-        if any(map(is_bytes, alternatives(linked(schema)))):
-            with contextlib.suppress(ValueError):
-                data = base64.b64decode(value, validate=True)
+
+    data = _output_bytes(value, payload, schema)
     if len(data) < PROMPT_BYTES:
         lines = data.decode(errors="backslashreplace").splitlines()
     else:
@@ -321,6 +325,17 @@ def result_report(event: str, schema: Schema, payload: bytes) -> Report:
     if value is None and schema.get("type") == "null":
         return Report(event, fields={event: None})
     return Report(event, lines, {event: value}, data=data)
+
+
+def _output_bytes(value: object, payload: bytes, schema: Schema) -> bytes:
+    """Return what a pipe or file receives for a result. ``value`` is the decoded JSON ``payload``."""
+    if not isinstance(value, str):
+        return payload.rstrip(b"\n") + b"\n"
+    # JSON represents bytes as a string in base64.
+    if any(map(is_bytes, alternatives(linked(schema)))):
+        with contextlib.suppress(ValueError):
+            return base64.b64decode(value, validate=True)
+    return value.removesuffix("\n").encode() + b"\n"
 
 
 # -- descriptions ------------------------------------------------------------------------------------------------------
@@ -440,13 +455,17 @@ def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
         seen.add(id(parts))
         yield from _members(member.get("items"), level, seen)
         for name, field in member.get("properties", {}).items():
-            limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
-            samples = [
-                f"such as {example!s:.60}" for part in alternatives(field) for example in part.get("examples", ())
-            ]
-            remarks = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
+            remarks = _remarks(field)
             line = "  " * level + _parameter(name, member)
             if remarks:
                 line += f"  # {remarks}"
             yield line
             yield from _members(field, level + 1, seen)
+
+
+def _remarks(field: Schema) -> str:
+    """Summarize a field by the first line of its description, its limits, and its first example."""
+    limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
+    examples = [f"such as {example!s:.60}" for part in alternatives(field) for example in part.get("examples", ())]
+    description = str(field.get("description", "")).splitlines()
+    return "; ".join([*description[:1], *limits, *examples[:1]])

@@ -1,4 +1,9 @@
-"""``zmesh jobs``: the jobs of the mesh, with their steps, questions and results."""
+"""``zmesh jobs``: the jobs of the mesh, with their steps, questions and results.
+
+A job is a stored call that survives crashes. Each run of its function is an *attempt*, and each recorded part of it is
+a *step*. A job is *asking* while it waits for a user's answer to its *question*. Its *obstacle* is the reason why it
+cannot continue. The commands use ``ClientJobs``, as the gateway does, and only parse arguments and format the results.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +114,8 @@ async def _find_job(
     would act on ``order-12``.
     """
     # Accept FUNCTION/ID, the form in which a job's parent is printed.
-    if function is None and job_id.count("/") == 1 and job_id == job_id.strip("/"):
+    has_function_prefix = job_id.count("/") == 1 and job_id == job_id.strip("/")
+    if function is None and has_function_prefix:
         function, job_id = job_id.split("/")
     jobs = await _jobs(context)
     try:
@@ -122,9 +128,12 @@ async def _find_job(
         if error.case == "ambiguous_job":
             raise UsageError(f"{error}, with --function NAME") from None
         raise
+
+    # No job has exactly this id, but the ids in ``found`` begin with it.
     if len(found) == 1:
         only = found[0]
-        if any_prefix or (len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(only.id)):
+        is_safe_abbreviation = len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(only.id)
+        if any_prefix or is_safe_abbreviation:
             return await jobs.job(only.id, only.function)
     candidates = ", ".join(
         f"{status.id} ({status.function}, {status.state.value})" for status in found[:MAX_CANDIDATES]
@@ -148,17 +157,20 @@ async def list_jobs(
 ) -> Reports:
     function = _one_function(function, named)
     jobs = await _jobs(context)
-    before = ""
     state = filters.get("state")
     has_period = bool(filters.get("since") or filters.get("until"))
     all_counts = await jobs.counts()
     counts = [counted for counted in all_counts if function in (None, counted.function)]
     for report in _count_reports(counts):
         yield report
+
     listed = 0
+    # An empty cursor starts at the newest job.
+    before = ""
     while listed < count:
         page = await jobs.list(function, limit=min(PAGE_SIZE, count - listed), before=before, **filters)
         if page and not listed:
+            # An empty line separates the jobs from the counts.
             yield Report("", [""], beside_output=True)
         for line, status in zip(table([_row(status) for status in page]), page, strict=True):
             yield Report("job", [line], msgspec.to_builtins(status))
@@ -166,6 +178,8 @@ async def list_jobs(
         if len(page) < PAGE_SIZE:
             break
         before = page[-1].cursor
+
+    # End with a hint if the list is cut off or empty.
     selected_states = [state] if state else STATES
     total = sum(getattr(counted, name) for counted in counts for name in selected_states)
     if listed == count < total:
@@ -194,7 +208,8 @@ def _one_function(positional: str | None, named: str | None) -> str | None:
 
 def _count_reports(counts: Sequence[JobCounts]) -> Iterator[Report]:
     for counted in counts:
-        parts = {state: f"{number:,} {state}" for state in STATES if (number := getattr(counted, state))}
+        by_state = {state: getattr(counted, state) for state in STATES}
+        parts = {state: f"{number:,} {state}" for state, number in by_state.items() if number}
         if counted.delayed:
             parts["queued"] += f" ({counted.delayed:,} delayed)"
         numbers = ", ".join(parts.values())
@@ -255,6 +270,7 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     else:
         name = "arguments"
         data = await job.arguments_json()
+
     facts = {**_facts(status), name: payload_text(data or b"")}
     lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
@@ -268,6 +284,7 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     lines += _attempt_lines(attempts)
     if advice := list(_advice(status, function)):
         lines += ["", *advice]
+
     fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
     fields["attempts"] = msgspec.to_builtins(attempts)
     fields["children"] = msgspec.to_builtins(children)
@@ -453,12 +470,14 @@ async def answer(
     job = await _find_job(context, job_id, function)
     status = job.found
     if early and question != status.question_id:
+        # The job has not asked yet, so the answer's type is unknown. Words of the form NAME=VALUE suggest an object.
         schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
         data = arguments_json(answer_of(job.function, schema, words, files))
         await job.answer_json(data, question, early=True)
         line = f"stored the answer {payload_text(data)} to the question {question!r}"
         yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
         return
+
     if status.state != "asking":
         advice = "" if status.has_ended else ". Answer when 'zmesh jobs show' has its question, or use --early"
         raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}{advice}")

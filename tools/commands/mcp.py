@@ -114,7 +114,8 @@ def mcp(
     handler.setLevel(level)
     logging.basicConfig(level=level, handlers=[handler])
     with stop_on_signals() as stop:
-        serve = partial(_serve, settings, own_name, groups, [*chain(*functions)], not no_builtin_tools)
+        patterns = list(chain.from_iterable(functions))
+        serve = partial(_serve, settings, own_name, groups, patterns, has_builtin_tools=not no_builtin_tools)
         asyncio.run(_until_stopped(serve, stop))
     if stop.is_set:
         raise KeyboardInterrupt
@@ -247,11 +248,9 @@ class StdioServer:
             self._write(error.response())
             return
         for cancelled_id in received.cancelled:
-            if self._last_read is not None and cancelled_id == self._last_read["id"]:
-                # The answer came too late, so the assistant has not seen its messages.
-                self._assistant.inbox.redeliver(self._last_read)
-            if cancelled_id in self._open:
-                self._open[cancelled_id].cancel()
+            self._cancel(cancelled_id)
+
+        # The responses of a batch are collected, and written together when all are ready.
         responses = list(received.errors)
         tasks = []
         for message in received.requests:
@@ -259,13 +258,23 @@ class StdioServer:
             self._open[message["id"]] = task
             task.add_done_callback(partial(self._forget, message["id"]))
             tasks.append(task)
-            if message["method"] == jsonrpc.LISTEN and self._functions:
-                self._keep_open(task)
-            elif message["method"] == "initialize" and self._functions and not self._is_initialized:
+            # The list of tools can change only if functions are offered as tools.
+            if not self._functions:
+                continue
+            if message["method"] == jsonrpc.LISTEN:
+                self._mark_endless(task)
+            elif message["method"] == "initialize" and not self._is_initialized:
                 self._is_initialized = True
-                self._keep_open(self._start(self._notify_changes()))
+                self._mark_endless(self._start(self._notify_changes()))
         if received.is_batch:
             self._start(self._answer_batch(tasks, responses))
+
+    def _cancel(self, request_id: object) -> None:
+        if self._last_read is not None and request_id == self._last_read["id"]:
+            # The answer came too late, so the assistant has not seen its messages.
+            self._assistant.inbox.redeliver(self._last_read)
+        if request_id in self._open:
+            self._open[request_id].cancel()
 
     def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = self._assistant.tasks.spawn(work)
@@ -273,7 +282,7 @@ class StdioServer:
         task.add_done_callback(self._unfinished.pop)
         return task
 
-    def _keep_open(self, task: asyncio.Task[None]) -> None:
+    def _mark_endless(self, task: asyncio.Task[None]) -> None:
         self._endless.add(task)
         task.add_done_callback(self._endless.discard)
 
@@ -338,6 +347,7 @@ async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]
             requests.receive(b"".join(parts))
             parts.clear()
         parts.append(rest)
+        # Empty data means the end of the input, whose last line may lack a line break.
         if not data:
             requests.receive(b"".join(parts))
             ended.set()

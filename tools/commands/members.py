@@ -49,6 +49,7 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
     if context.is_shell:
         nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
         nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
+
     status = context.network.coordinator.status()
     missing = {node.node_id for node in status.missing}
     reasons = await _path_problems(context)
@@ -62,6 +63,7 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
         warnings = first_rows([[warning] for warning in warnings])
     for report in reports:
         yield report
+
     lines = [partition_line(status)] if missing else []
     if status.has_majority is False:
         lines.append(MINORITY)
@@ -75,16 +77,18 @@ def _nodes_summary(context: CommandContext, nodes: list[NodeInfo], cut_off: set[
     """The numbers of nodes by status and version, and the nodes that are neither active nor have left."""
     rows = {node.node_id: node_row(node, is_cut_off=node.node_id in cut_off) for node in nodes}
     records = [record for record in context.network.registry.records_up() if record.node_id in rows]
-    lines = [
-        f"{len(nodes):,} nodes: {counts_text(status_text for _, status_text, *_ in rows.values())}",
-        f"versions: {counts_text(record.software.rpartition(' ')[2] or 'unknown' for record in records)}",
-    ]
-    unwell = [
+    statuses = counts_text(status_text for _, status_text, *_ in rows.values())
+    # The version is the last word of ``software``.
+    versions = counts_text(record.software.rpartition(" ")[2] or "unknown" for record in records)
+    lines = [f"{len(nodes):,} nodes: {statuses}", f"versions: {versions}"]
+
+    unhealthy = [
         node for node in nodes if node.node_id in cut_off or not (node.status is NodeStatus.ACTIVE or node.has_left)
     ]
-    unwell.sort(key=lambda node: node.status is NodeStatus.MAINTENANCE)
-    if unwell:
-        lines += ["these need attention:", *first_rows([rows[node.node_id] for node in unwell])]
+    # Maintenance is deliberate, so those nodes come last.
+    unhealthy.sort(key=lambda node: node.status is NodeStatus.MAINTENANCE)
+    if unhealthy:
+        lines += ["these need attention:", *first_rows([rows[node.node_id] for node in unhealthy])]
     return lines
 
 
@@ -104,10 +108,12 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
         keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
         local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
         up = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
-        if asked := next((node.node_id for node in up if node.node_id in local), None):
+        asked = next((node.node_id for node in up if node.node_id in local), None)
+        if asked is not None:
             timeout_s = max(LOCAL_ANSWER_S, network.config.effective_timings.least_wait_s)
             with suppress(NetworkError):
-                problems += (await network.activity(asked, timeout_s)).problems or ()
+                activity = await network.activity(asked, timeout_s)
+                problems += activity.problems or ()
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
 
 
@@ -181,16 +187,17 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
     reports: Iterable[Report] = [
         Report("agent", [line], _agent_fields(agent, route_of(agent))) for line, agent in zip(lines, found, strict=True)
     ]
+
     node_count = len({agent.node_id for agent in found})
     if node_count > MAX_LISTED and not every:
-        unwell = [agent for agent in found if agent.status is not NodeStatus.ACTIVE or id_counts[agent.agent_id] > 1]
+        unhealthy = [agent for agent in found if agent.status is not NodeStatus.ACTIVE or id_counts[agent.agent_id] > 1]
         summary = [
             f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent in found)}",
             f"built-in agents: {sum(is_builtin(agent) for agent in found):,}",
             f"capabilities: {counts_text(name for agent in found for name in agent.capabilities or ['none'])}",
         ]
-        if unwell:
-            summary += ["these need attention:", *first_rows([row(agent) for agent in unwell])]
+        if unhealthy:
+            summary += ["these need attention:", *first_rows([row(agent) for agent in unhealthy])]
         reports = summarized(reports, summary, "agents")
     for report in reports:
         yield report
@@ -262,9 +269,9 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
     timeout_s = max(DRAIN_TIMEOUT_S, context.timeout_s)
     left = await context.network.drain(timeout_s, node_id=node)
     counts: dict[str, int] = msgspec.to_builtins(left)
-    rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
+    unfinished = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
     if left:
-        line = f"in maintenance; still unfinished after {timeout_s:g} s: {rest}"
+        line = f"in maintenance; still unfinished after {timeout_s:g} s: {unfinished}"
     else:
         line = "drained: no work is left on the node"
     yield Report("drained", [line], {"node": node, "drained": not left, **counts})

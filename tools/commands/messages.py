@@ -1,4 +1,8 @@
-"""The commands that send and receive messages, ``zmesh topics`` and ``zmesh why``."""
+"""The commands that send and receive messages, ``zmesh topics`` and ``zmesh why``.
+
+A message goes to an agent id, to any agent with a *capability* (a service name), or to all subscribers of a *group*,
+which is the byte-level API's word for a topic. ``why`` traces one message: each node gives its *account* of it.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ DURABLE = Argument(
 )
 
 
-def _check_disk(context: CommandContext, durable: bool) -> None:
+def _check_can_store(context: CommandContext, durable: bool) -> None:
     if durable and context.is_client:
         raise JournalError(
             "--durable needs a running node on this machine to store the message: start 'zmesh-node', and do not pass "
@@ -128,7 +132,7 @@ async def send(
     payload_format: str | None = None,
 ) -> Reports:
     encoding = _encoding_of(payload, payload_format)
-    _check_disk(context, durable)
+    _check_can_store(context, durable)
     name = to.name if isinstance(to, Capability) else str(to)
     async with context.agent() as agent:
         if durable:
@@ -166,7 +170,7 @@ async def request(
     idle_timeout: float | None = None,
     payload_format: str | None = None,
 ) -> Reports:
-    """With ``idle_timeout``, in seconds, the answer may take any time, as long as the agent reports progress."""
+    """Send a request. With ``idle_timeout``, the answer may take any time, as long as the agent reports progress."""
     encoding = _encoding_of(payload, payload_format)
     async with context.agent() as agent:
         to = await context.wait_for_agent(to)
@@ -195,9 +199,11 @@ async def request(
 
 def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
     """The recording to replay, if there is one. Raises ``UsageError`` for arguments that do not fit together."""
-    has_options = any(arguments.get(name) for name in ("retain", "ttl", "payload_format", "durable", "replay", "speed"))
+    has_priority = arguments.get("priority") != "normal"
     if arguments.get("clear_retained"):
-        if has_options or "payload" in arguments or not arguments["group"] or arguments["priority"] != "normal":
+        others = ("retain", "ttl", "payload_format", "durable", "replay", "speed")
+        has_other_options = has_priority or any(arguments.get(name) for name in others)
+        if has_other_options or "payload" in arguments or not arguments["group"]:
             raise UsageError("--clear-retained takes only GROUP and --key")
         return []
     if arguments.get("ttl") and not arguments["retain"]:
@@ -208,7 +214,7 @@ def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
         if arguments.get("speed"):
             raise UsageError("--speed only works with --replay FILE")
         return []
-    if arguments["group"] or arguments["key"] or arguments["payload_format"] or arguments["priority"] != "normal":
+    if has_priority or any(arguments[name] for name in ("group", "key", "payload_format")):
         raise UsageError("--replay takes everything from the file: omit GROUP, TEXT, --key, --priority and --format")
     return [arguments["replay"]]
 
@@ -266,7 +272,7 @@ async def publish(
 ) -> Reports:
     from zmesh.frontend import topics  # It imports the node.
 
-    _check_disk(context, durable)
+    _check_can_store(context, durable)
     options = publish_options(retain=retain, ttl_s=ttl, durable=durable)
     if replay is not None:
         yield await _replay(context, files[replay], replay, speed or 1.0, options)
@@ -292,27 +298,30 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
     from zmesh.tools.commands.recordings import read_recording  # It imports the messaging package.
 
     messages, warnings = await asyncio.to_thread(read_recording, data, name)
-    if options.durable and any(each.key for each in messages):
+    if options.durable and any(message.key for message in messages):
         raise UsageError("--durable cannot replay this recording, because durable messages have no keys")
     for report in warning_reports(warnings):
         context.show(report)
     clock = asyncio.get_running_loop().time
+    # Only the last receipt of each group is kept and awaited.
     receipts = {}
     async with context.agent() as agent:
         await context.wait_for_sync()
         due = clock()
-        for previous, each in pairwise([messages[0], *messages]):
-            if previous.time_ms is not None and each.time_ms is not None:
-                due += max(0, each.time_ms - previous.time_ms) / 1000 / speed
+        for previous, message in pairwise([messages[0], *messages]):
+            if previous.time_ms is not None and message.time_ms is not None:
+                due += max(0, message.time_ms - previous.time_ms) / 1000 / speed
             await asyncio.sleep(due - clock())
-            encoding = Encoding[each.format.upper()]
-            rank = zmesh.MessagePriority[each.priority.upper()]
-            receipts[each.group] = await publish_payload(
-                context.network, agent, each.group, each.payload_bytes(), encoding, each.key, options, rank
+            encoding = Encoding[message.format.upper()]
+            priority = zmesh.MessagePriority[message.priority.upper()]
+            receipts[message.group] = await publish_payload(
+                context.network, agent, message.group, message.payload_bytes(), encoding, message.key, options, priority
             )
-        for receipt in () if options.durable else receipts.values():
-            await receipt.delivered(context.timeout_s)
-    line = f"published {len(messages):,} messages to {zmesh.security.some_of([f'#{each}' for each in receipts])}"
+        if not options.durable:
+            for receipt in receipts.values():
+                await receipt.delivered(context.timeout_s)
+    groups = zmesh.security.some_of([f"#{group}" for group in receipts])
+    line = f"published {len(messages):,} messages to {groups}"
     return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
 
 
@@ -378,8 +387,9 @@ async def listen(
     if durable or queue is not None:
         if len(group) != 1 or agent_id is not None or queue is None:
             raise UsageError("--queue needs one topic and no --id, and --durable needs --queue")
-        _check_disk(context, durable)
+        _check_can_store(context, durable)
         agent_id = subscriber_id(context.network, subscriptions[0])
+
     async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
         items: AsyncIterator[AgentMessage | MissedMessages] = agent
         if newest or lossless:
@@ -387,12 +397,14 @@ async def listen(
             for options in subscriptions:
                 await join_topic(context.network, agent, options)
         else:
+            # An observer skips messages when it is slow, so that publishers never wait for it.
             has_id = agent_id is not None
             items = await stack.enter_async_context(
                 observing(context.network, agent, group, last=last or 0, last_values=last_values, keeps_durable=has_id)
             )
         listening = {"agent_id": agent.agent_id, "groups": list(group)}
         yield Report("listening", [f"listening as agent {agent.agent_id}"], listening)
+
         received = 0
         async for item in items:
             if isinstance(item, MissedMessages):
@@ -400,6 +412,7 @@ async def listen(
                 continue
             yield message_report(item)
             if queue is not None and item.is_durable:
+                # The reply acknowledges the message.
                 await agent.reply(item)
             received += 1
             if received == count:
@@ -462,14 +475,19 @@ def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize
     reports = [Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])]
     details: list[list[str]] = []
     for line, topic in zip(lines, found, strict=True):
-        rows = _topic_details(topic) if topic.topic == pattern != ">" else []
+        is_named_exactly = pattern != ">" and topic.topic == pattern
+        rows = _topic_details(topic) if is_named_exactly else []
         reports.append(Report("topic", [line, *table(rows)], msgspec.to_builtins(topic)))
         details += rows
     if not may_summarize or len(found) + len(details) <= MAX_LISTED:
         return reports
-    ranked = sorted(
-        found, key=lambda topic: (not any(each.is_slow for each in topic.subscribers), -topic.messages_per_s)
-    )
+
+    def urgency(topic: TopicSummary) -> tuple[bool, float]:
+        has_slow_subscriber = any(subscriber.is_slow for subscriber in topic.subscribers)
+        return has_slow_subscriber, topic.messages_per_s
+
+    ranked = sorted(found, key=urgency, reverse=True)
+    # The rows of slow subscribers come first too.
     details.sort(key=lambda row: not row[-1].endswith("slow"))
     total = (
         f"{show_count(len(found), 'topic')}, {sum(topic.messages_per_s for topic in found):,.1f} messages per second"
@@ -479,11 +497,11 @@ def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize
 
 
 def _topic_row(topic: TopicSummary) -> list[str]:
-    publishers = [each.node_id for each in topic.publishers]
-    nodes = Counter(each.node_id for each in topic.subscribers)
+    publishers = [publisher.node_id for publisher in topic.publishers]
+    nodes = Counter(subscriber.node_id for subscriber in topic.subscribers)
     subscribers = [name if count == 1 else f"{name} ({count})" for name, count in nodes.items()]
-    slow = [f"{each.name} on {each.node_id}" for each in topic.subscribers if each.is_slow]
-    names = (zmesh.security.some_of(each) if each else "-" for each in (publishers, subscribers, slow))
+    slow = [f"{subscriber.name} on {subscriber.node_id}" for subscriber in topic.subscribers if subscriber.is_slow]
+    names = (zmesh.security.some_of(column) if column else "-" for column in (publishers, subscribers, slow))
     return [topic.topic, f"{topic.messages_per_s:,.1f}", f"{topic.bytes_per_s / 1000:,.1f}", *names]
 
 
@@ -492,10 +510,12 @@ def _topic_details(topic: TopicSummary) -> list[list[str]]:
     for source in topic.publishers:
         activity = f"{source.messages:,} messages, the latest {source.idle_s:,.1f} s ago"
         rows.append(["  publisher", source.node_id, ", ".join(source.agents) or "-", activity])
-    for each in topic.subscribers:
-        mode = f"{each.mode} {each.queue}".strip()
-        state = f"{each.pattern} ({mode}), {each.waiting:,} waiting{', slow' if each.is_slow else ''}"
-        rows.append(["  subscriber", each.node_id, each.name, state])
+    for subscriber in topic.subscribers:
+        mode = f"{subscriber.mode} {subscriber.queue}".strip()
+        state = f"{subscriber.pattern} ({mode}), {subscriber.waiting:,} waiting"
+        if subscriber.is_slow:
+            state += ", slow"
+        rows.append(["  subscriber", subscriber.node_id, subscriber.name, state])
     return rows
 
 

@@ -13,7 +13,8 @@ import msgspec
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import checked_group_name, checked_key
 
-# Files that were concatenated may each start with a byte order mark.
+# This finds the start of the next JSON value. Besides whitespace, it skips what joining files can leave between them:
+# a byte order mark, and the end-of-file character of Windows.
 _NEXT_VALUE: Final = re.compile(r"[^\s\ufeff\x1a]")
 _ADVICE: Final = "record messages with 'zmesh listen --group NAME --json > FILE'"
 
@@ -45,6 +46,7 @@ def read_recording(data: bytes, name: str) -> tuple[list[RecordedPublication], l
             if kind == "missed":
                 missed += msgspec.convert(event.get("count"), int)
             elif kind == "message" and event.get("group", "") is None:
+                # A null group marks a broadcast or a direct message. A missing group is an error, raised below.
                 unpublished += 1
             elif kind == "message" or "payload" in event:
                 messages.append(_checked_message(event))
@@ -79,10 +81,12 @@ def _events(data: bytes, name: str) -> Iterator[tuple[int, Any]]:
             line += text.count("\n", start, found.start())
             start = found.start()
             value, end = decoder.raw_decode(text, start)
-            for event in value if isinstance(value, list) else [value]:
+            events = value if isinstance(value, list) else [value]
+            for event in events:
                 yield line, event
     except UnicodeDecodeError as error:
         raise UsageError(f"byte {error.start + 1} of {name} is not UTF-8: save the file as UTF-8") from None
     except (ValueError, RecursionError) as error:
+        # If not even one value was read, the file is probably no recording at all.
         advice = "correct or remove it" if end else _ADVICE
         raise UsageError(f"line {line} of {name} is not complete JSON ({error}): {advice}") from None

@@ -1,4 +1,9 @@
-"""``zmesh state``, which reads, writes and watches the shared state."""
+"""``zmesh state``, which reads, writes and watches the shared state.
+
+The commands use the eventually consistent store, or with ``--strong`` the linearizable one. A value has a *kind*, such
+as "versioned" for plain bytes, the type of a CRDT, or "strong". One key can hold values of several kinds. Concurrent
+writes to a versioned value are all kept, as its *siblings*.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +65,7 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
             where = f"looked in the eventually consistent store; use --strong for {store}"
         raise NoSuchKey(f"the key {key!r} does not exist ({where})")
     if not is_strong and "versioned" in found:
-        # This call raises ``Refused`` if the value is sealed for other nodes.
+        # This call raises ``Refused`` if the value is encrypted for other nodes only.
         await state.siblings(key)
     for kind, value in found.items():
         data = value if isinstance(value, bytes) else None

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 # ``state backup`` and ``state restore`` share these arguments.
-OF_COPY = (
+BACKUP_ARGUMENTS = (
     Argument("file", "the backup file", "FILE", user_path),
     Argument("--node", "the stopped node (default: the only one on this machine)", "NAME"),
     Argument(
@@ -31,7 +31,7 @@ OF_COPY = (
 )
 
 
-@disk_command("state backup", "back up a stopped node's shared state to a new file", *OF_COPY)
+@disk_command("state backup", "back up a stopped node's shared state to a new file", *BACKUP_ARGUMENTS)
 def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
     name, files = _files_of(settings, node, is_strong=is_strong)
     if is_strong:
@@ -46,7 +46,7 @@ def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: b
     return [*damage_reports(losses, path), copied]
 
 
-@disk_command("state restore", "restore a stopped node's shared state from a backup", *OF_COPY)
+@disk_command("state restore", "restore a stopped node's shared state from a backup", *BACKUP_ARGUMENTS)
 def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
     name, files = _files_of(settings, node, is_strong=is_strong)
     if is_strong:
@@ -68,10 +68,10 @@ def _files_of(settings: ClientSettings, name: str | None, *, is_strong: bool) ->
     files = keystore.state_files()
     if name is None:
         # A store node exists only to run a Raft replica, so it is a candidate only if it has a Raft file.
-        files = {each: paths for each, paths in files.items() if not is_store_node(each) or paths.strong.exists()}
-    if name is None and len(files) > 1:
-        raise UsageError(f"there are several nodes on this machine: choose one with --node, {' or '.join(files)}")
-    name = next(iter(files), "") if name is None else name
+        files = {owner: paths for owner, paths in files.items() if not is_store_node(owner) or paths.strong.exists()}
+        if len(files) > 1:
+            raise UsageError(f"there are several nodes on this machine: choose one with --node, {' or '.join(files)}")
+        name = next(iter(files), "")
     if name not in files:
         raise UsageError(f"there is no node {name!r} on this machine (--node; known: {', '.join(files) or 'none'})")
     for node in keystore.running():

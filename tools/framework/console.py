@@ -58,7 +58,7 @@ class Report(msgspec.Struct, frozen=True):
     # Print the lines to standard error, even if that is not a terminal. With --json, this flag takes effect only if
     # ``beside_output`` is set too.
     is_for_logs: bool = False
-    # Nothing is known about the requested item. The only line says so, and ``zmesh`` exits.
+    # The command has found nothing. ``zmesh`` then fails, with the report's first line as its error message.
     is_failure: bool = False
 
 
@@ -81,10 +81,12 @@ class Console:
 
     def __init__(self, out: TextIO, *, as_json: bool, lost: Callable[[OSError], None], is_log: bool = False) -> None:
         self.as_json = as_json
+        # The error that has ended the output, if any.
         self.loss: OSError | None = None
         self._out = out
         self._lost = lost
         self._is_log = is_log
+        # This function renders the prompt's line while one is shown: see ``keep_below``.
         self._typed_row: Callable[[int], str] | None = None
         self._is_mid_line = False  # The user's code has printed a line without its end.
         self._lock = threading.RLock()
@@ -154,6 +156,7 @@ class Console:
             discard_output()
 
     def _write(self, output: str | bytes) -> None:
+        """Write and flush. A string is written above the typed line, which is then redrawn. Bytes go out unchanged."""
         with self._lock:
             self._finish_line()
             if self.loss is not None:

@@ -59,24 +59,31 @@ class CommandContext:
         is_shell: bool = False,
         why_not_ready: Callable[[], str] = lambda: "",
     ) -> None:
-        """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
+        """Create the context for one of the three situations.
+
+        A running node passes its own ``agent``, and a client passes none. A node sets ``is_shell`` for a command that
+        was typed in a shell, and not at its own prompt.
+        """
         self.network = network
         self.rights = ClientRights(network, Frontend.COMMAND)
         # How long to wait for other nodes.
         self.timeout_s = timeout_s
         # Prints a report before the command has a result.
         self.show = show
+        # Shuts the node down, for the prompt's command ``quit``.
         self.stop = stop
-        # Returns "", unless the node is a supervisor whose workers do not serve.
+        # Returns why the node's workers are not serving yet, or "" if there is nothing to wait for.
         self.why_not_ready = why_not_ready
         self.is_client = agent is None
+        # A client is always started from a shell.
         self.is_shell = self.is_client or is_shell
+        # The machines that have asked to join with a pairing code, for the prompt's command ``admit``.
         self.join_requests: list[JoinRequest] = []
         self._agent = agent
 
     @property
     def config(self) -> NetworkConfig:
-        """The configuration with the joined mesh: the home directory may have other meshes, joined later."""
+        """The network's configuration, with its mesh named explicitly, because the home directory may have several."""
         return self.network.config.with_changes(mesh=self.network.info().mesh)
 
     @contextlib.asynccontextmanager
@@ -85,42 +92,53 @@ class CommandContext:
         if self._agent is not None:
             yield self._agent
             return
-        async with self.listener(None) as agent:
+        async with self.listener(agent_id=None) as agent:
             yield agent
 
     @contextlib.asynccontextmanager
     async def listener(self, agent_id: int | None, metadata: Mapping[str, str] | None = None) -> AsyncIterator[Agent]:
-        """A new agent, whose messages the command reads."""
-        agent = await self.network.register_agent(
-            free_agent_id(self.network, "client") if agent_id is None else agent_id, metadata=metadata
-        )
+        """Register a temporary agent, whose messages the command reads. Without ``agent_id``, a free id is chosen."""
+        if agent_id is None:
+            agent_id = free_agent_id(self.network, "client")
+        agent = await self.network.register_agent(agent_id, metadata=metadata)
         try:
             yield agent
         finally:
             await agent.close()
 
     async def wait_for_agent(self, typed: int | Capability) -> int | Capability:
-        """Wait until an agent has that id or capability, and return it as ``resolve`` does. Raises ``UnknownAgent``."""
-        if self.resolve(typed) != typed:
-            await self.wait_for_sync()  # A capability whose own name has an @ may not be known yet.
+        """Resolve the destination that the user has typed, and wait until an agent has it. Raises ``UnknownAgent``.
+
+        At a node's prompt, this does not wait for the agent, because that would block the prompt.
+        """
+        seems_to_name_node = self.resolve(typed) != typed
+        if seems_to_name_node:
+            # The @ could also be part of a capability's name. Only a complete registry can tell.
+            await self.wait_for_sync()
+
         if not self.is_shell:
             if not self.has_agent(typed) and self._is_node_name(typed):
                 raise UnknownAgent(self._describe_missing(typed))
             return self.resolve(typed)
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(SILENT_WAIT_S):
-                        await self._wait_for_agent(typed)
-                        return self.resolve(typed)
-                waiting = f"{self._describe_missing(typed)}: waiting up to {self.timeout_s:g} s for one to start"
-                self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
-                await self._wait_for_agent(typed)
+                await self._wait_with_notice(typed)
                 return self.resolve(typed)
         raise UnknownAgent(f"{self._describe_missing(typed)} ('zmesh agents' lists them){self.why_missing()}")
 
+    async def _wait_with_notice(self, typed: int | Capability) -> None:
+        """Wait for the agent. If that takes more than ``SILENT_WAIT_S``, tell the user why nothing happens."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SILENT_WAIT_S):
+                await self._wait_until_registered(typed)
+                return
+        notice = f"{self._describe_missing(typed)}: waiting up to {self.timeout_s:g} s for one to start"
+        self.show(Report("", [notice], beside_output=True, is_for_logs=True))
+        await self._wait_until_registered(typed)
+
     def resolve(self, typed: int | Capability) -> int | Capability:
-        """Apply ``capability_of`` to a typed destination."""
+        """Interpret a destination that the user has typed: split ``NAME@NODE``, and leave an agent id unchanged."""
         return self.capability_of(typed.name) if isinstance(typed, Capability) else typed
 
     def capability_of(self, word: str) -> Capability:
@@ -147,14 +165,14 @@ class CommandContext:
         return isinstance(to, Capability) and bool(self.network.registry.table.nodes_named(to.name))
 
     def why_missing(self) -> str:
-        """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
+        """Return a clause to append to an "unknown agent" error if a connection problem may explain it, or else ""."""
         kinds = ("not_dialled", "one_sided", "no_path")
         for problem in self.network.problems():
             if problem.kind in kinds:
                 return f"; {problem.reason}"
         return ""
 
-    async def _wait_for_agent(self, typed: int | Capability) -> None:
+    async def _wait_until_registered(self, typed: int | Capability) -> None:
         # The watch begins with the agents that already exist.
         async for _ in self.network.registry.watch():
             if self.has_agent(self.resolve(typed)):
@@ -175,12 +193,17 @@ class CommandContext:
 
     def did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""
+        if not isinstance(to, Capability):
+            return ""
         known = {name for agent in self.network.registry.agents() for name in agent.capabilities}
-        close = difflib.get_close_matches(to.name, known, n=1) if isinstance(to, Capability) else []
+        close = difflib.get_close_matches(to.name, known, n=1)
         return f"; did you mean {close[0]!r}?" if close else ""
 
     async def wait_for_sync(self) -> None:
-        """In a client, wait until the registry is quiet and every active node has been heard, or until the timeout."""
+        """Wait until a client has learned which nodes and agents exist. A running node knows that already.
+
+        After ``timeout_s``, the command continues with what is known by then.
+        """
         if not self.is_client:
             return
         # The import is deferred, because a command that a running node executes does not need it.
@@ -189,15 +212,24 @@ class CommandContext:
         control = node_of(self.network).control
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
-                events = self.network.registry.watch()
-                with contextlib.suppress(TimeoutError):
-                    while True:
-                        event = await asyncio.wait_for(anext(events), QUIET_S)
-                        # A client gets heartbeats from only one node, so it has to probe the others.
-                        if event.agent is None and not event.node.is_client:
-                            control.check(event.node.node_id)
+                await self._wait_for_quiet_registry(probe=control.check)
                 while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
                     await asyncio.sleep(UNHEARD_POLL_S)
+
+    async def _wait_for_quiet_registry(self, probe: Callable[[str], object]) -> None:
+        """Wait until the registry has had no event for ``QUIET_S``.
+
+        A client gets heartbeats from only one node, so it has to ``probe`` each node that it learns of.
+        """
+        events = self.network.registry.watch()
+        while True:
+            try:
+                event = await asyncio.wait_for(anext(events), QUIET_S)
+            except TimeoutError:
+                return
+            is_about_node = event.agent is None
+            if is_about_node and not event.node.is_client:
+                probe(event.node.node_id)
 
     def show_progress(self, progress: Progress) -> None:
         """Print the progress of the agent's answer."""

@@ -9,7 +9,7 @@ import difflib
 import math
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -53,49 +53,65 @@ parse_json: Final = msgspec.json.Decoder(float_hook=_number).decode
 arguments_json: Final = msgspec.json.Encoder(enc_hook=_as_typed).encode
 
 
+class _PendingValue(NamedTuple):
+    """A part of the arguments that has yet to be checked. Within a union, several schemas may apply to it."""
+
+    path: str
+    schemas: list[Schema]
+    value: object
+
+
 def unknown_fields(schema: Schema, value: object) -> Iterator[tuple[str, str | None]]:
     """Yield the path of each field of ``value`` that the schema lacks, and the name that was probably meant, or None.
 
     An example is ``("pages[0].titel", "title")``. The schema's ``$ref`` entries must have been resolved by ``linked``.
     """
     reported: set[str] = set()
-    # The value is walked depth first. Each entry has a path, the schemas that may apply there, and the value there.
-    pending: list[tuple[str, list[Schema], object]] = [("", [schema], value)]
+    # The value is walked depth first.
+    pending = [_PendingValue("", [schema], value)]
     while pending and len(reported) < MAX_COMPARED_FIELDS:
         path, schemas, current = pending.pop()
         members = alternatives({"anyOf": schemas})
         takes_anything = any("type" not in member and "enum" not in member for member in members)
         if takes_anything:
             continue
-        parts: list[tuple[str, list[Schema], object]] = []
+
+        children: list[_PendingValue] = []
         arrays = [member for member in members if member.get("type") == "array"]
         objects = [member for member in members if member.get("type") == "object"]
         if isinstance(current, list) and arrays:
-            parts = [
-                (f"{path}[{index}]", _items(arrays, index), part)
-                for index, part in enumerate(current)
-                if _is_nested(part)
-            ]
+            children = _nested_items(path, arrays, current)
         elif isinstance(current, dict) and objects:
-            for key, part in current.items():
-                inner = f"{path}.{key}".removeprefix(".")
-                if known := _fields(objects, key):
-                    if _is_nested(part):
-                        parts.append((inner, known, part))
-                    continue
-                # A field is reported only once for all items of a list.
-                without_indexes = _INDEX.sub("", inner)
-                if key != _CLASS_KEY and len(reported) < MAX_COMPARED_FIELDS and without_indexes not in reported:
-                    reported.add(without_indexes)
-                    yield inner, _meant(key, [name for member in objects for name in member["properties"]], current)
-        pending += reversed(parts)
+            for key, child in current.items():
+                child_path = f"{path}.{key}".removeprefix(".")
+                child_schemas = _field_schemas(objects, key)
+                if child_schemas:
+                    if _is_nested(child):
+                        children.append(_PendingValue(child_path, child_schemas, child))
+                elif key != _CLASS_KEY:
+                    # A field is reported only once for all items of a list.
+                    without_indexes = _INDEX.sub("", child_path)
+                    if without_indexes not in reported and len(reported) < MAX_COMPARED_FIELDS:
+                        reported.add(without_indexes)
+                        known_names = [name for member in objects for name in member["properties"]]
+                        yield child_path, _intended_name(key, known_names, current)
+        pending += reversed(children)
+
+
+def _nested_items(path: str, arrays: list[Schema], items: list[object]) -> list[_PendingValue]:
+    """Return the items of a list that can contain fields themselves."""
+    return [
+        _PendingValue(f"{path}[{index}]", _item_schemas(arrays, index), item)
+        for index, item in enumerate(items)
+        if _is_nested(item)
+    ]
 
 
 def _is_nested(value: object) -> bool:
     return isinstance(value, dict | list)
 
 
-def _items(arrays: list[Schema], index: int) -> list[Schema]:
+def _item_schemas(arrays: list[Schema], index: int) -> list[Schema]:
     """The schemas that the array members of a union have for the item at ``index``."""
     items = []
     for array in arrays:
@@ -107,7 +123,7 @@ def _items(arrays: list[Schema], index: int) -> list[Schema]:
     return items
 
 
-def _fields(objects: list[Schema], key: str) -> list[Schema]:
+def _field_schemas(objects: list[Schema], key: str) -> list[Schema]:
     """The schemas that the members of a union have for a key."""
     found = []
     for member in objects:
@@ -115,11 +131,12 @@ def _fields(objects: list[Schema], key: str) -> list[Schema]:
         if isinstance(properties, dict) and key in properties:
             found.append(properties[key])
         elif not isinstance(properties, dict) or member.get("additionalProperties", False) is not False:
+            # This member accepts any key, as a dict does.
             found.append(member.get("additionalProperties", {}))
     return found
 
 
-def _meant(key: str, known: list[str], given: dict[str, Any]) -> str | None:
+def _intended_name(key: str, known: list[str], given: dict[str, Any]) -> str | None:
     """Return the absent field of which ``key`` is probably a misspelling, or None."""
     absent = {name.casefold(): name for name in known if name not in given}
     close = difflib.get_close_matches(key[:200].casefold(), absent, n=1, cutoff=MISSPELT_RATIO)

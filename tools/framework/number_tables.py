@@ -39,27 +39,38 @@ def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
     column of decimal commas.
     """
     # The keys are line numbers, for error messages. Empty lines and comments are left out.
-    rows = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
-    header = rows.pop(min(rows)) if len(rows) > 1 and _is_header(rows[min(rows)]) else ""
+    rows = {number: line for number, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
+    header = ""
+    if len(rows) > 1 and _is_header(rows[min(rows)]):
+        header = rows.pop(min(rows))
+
+    # None means that whitespace separates the columns.
     delimiter = next((sign for sign in "\t;," if any(sign in line for line in rows.values())), None)
-    if delimiter == "," and len(lines) > 1 and not has_integers and _may_be_one_column(rows):
-        if not header:
-            at, line = next((at, line) for at, line in rows.items() if "," in line)
-            raise ValueError(
-                f"line {at}, {line!r:.60}, could be one number with a decimal comma, or two columns: write a decimal "
-                "point, separate the columns with semicolons, or add a first row of column names"
-            )
-        # A header with one name shows that there is one column, so choose a delimiter that splits nothing.
-        if len(_split(header, ",")) == 1:
-            delimiter = ";"
-    cells = {at: _split(line, delimiter) for at, line in rows.items()}
+    allows_decimal_commas = len(lines) > 1 and not has_integers
+    if delimiter == "," and allows_decimal_commas and _may_be_one_column(rows):
+        delimiter = _delimiter_from_header(header, rows)
+
+    cells = {number: _split(line, delimiter) for number, line in rows.items()}
     if header:
         _check_header(header, delimiter, cells)
     is_comma_decimal = _has_decimal_commas([cell for row in cells.values() for cell in row])
-    table = [[_cell(cell, at, is_comma_decimal) for cell in row] for at, row in cells.items()]
+    table = [[_cell(cell, number, is_comma_decimal) for cell in row] for number, row in cells.items()]
     if len(table) == 1 or all(len(row) == 1 for row in table):
         return [cell for row in table for cell in row]
     return table
+
+
+def _delimiter_from_header(header: str, rows: Mapping[int, str]) -> str:
+    """Decide by the header whether ``1,5`` is one number or two. Raises ``ValueError`` if there is no header."""
+    if not header:
+        number, line = next((number, line) for number, line in rows.items() if "," in line)
+        raise ValueError(
+            f"line {number}, {line!r:.60}, could be one number with a decimal comma, or two columns: write a decimal "
+            "point, separate the columns with semicolons, or add a first row of column names"
+        )
+    # A header with one name shows that there is one column, so choose a delimiter that splits nothing.
+    has_one_column = len(_split(header, ",")) == 1
+    return ";" if has_one_column else ","
 
 
 def _split(line: str, delimiter: str | None) -> list[str]:
@@ -77,11 +88,12 @@ def _is_header(line: str) -> bool:
 
 
 def _check_header(header: str, delimiter: str | None, cells: Mapping[int, Sequence[str]]) -> None:
-    at, first_row = next(iter(cells.items()))
+    number, first_row = next(iter(cells.items()))
     names = _split(header, delimiter) if len(first_row) > 1 else [header]
     if len(names) != len(first_row):
         raise ValueError(
-            f"the header {header!r:.60} does not name the {len(first_row)} columns of line {at}: correct or remove it"
+            f"the header {header!r:.60} does not name the {len(first_row)} columns of line {number}: "
+            "correct or remove it"
         )
 
 

@@ -203,7 +203,9 @@ class Parser(argparse.ArgumentParser):
         # argparse mistakes a positional argument such as "-x" for an option, and then reports a missing argument.
         # Report "-x" as unknown instead, which is more helpful.
         if "arguments are required" in message:
-            for word in words[: words.index("--") if "--" in words else None]:
+            for word in words:
+                if word == "--":
+                    break
                 self._check_known(word)
         for option, value in pairwise(words):
             if message == f"argument {option}: expected one argument" and value.startswith("-"):
@@ -213,24 +215,34 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse the arguments. Unlike argparse, reject an unknown argument, and suggest a correction."""
-        if (default := DEFAULTS.get(self.prog.removeprefix("zmesh "))) is not None:
-            first = args[0] if args else "-"
-            args = [default, *args] if first.startswith("-") and first not in ("-h", "--help") else args
+        default_command = DEFAULTS.get(self.prog.removeprefix("zmesh "))
+        if default_command is not None:
+            names_command = bool(args) and not args[0].startswith("-")
+            asks_for_help = bool(args) and args[0] in ("-h", "--help")
+            if not (names_command or asks_for_help):
+                args = [default_command, *args]
         self._words = list(args or ())
         # Report an unknown leading option here, because argparse would say that the command is missing.
         if self._subparsers is not None and args and args[0][:1] == "-":
             self._check_known(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
-        lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
-        # argparse stops filling a positional list at the first option, and treats later positional arguments as
-        # unknown. Move them to the list.
-        while lists and unknown and not unknown[0].startswith("-"):
-            word = self._get_value_or_fail(lists[0], unknown.pop(0))
-            setattr(arguments, lists[0].dest, [*getattr(arguments, lists[0].dest), word])
+        self._move_to_positional_list(arguments, unknown)
         if unknown:
             self._check_known(unknown[0])
             self.error(f"unknown argument {unknown[0]!r}{self._advice(unknown[0])}")
         return arguments, unknown
+
+    def _move_to_positional_list(self, arguments: argparse.Namespace, unknown: list[str]) -> None:
+        """Move the leading positional words of ``unknown`` to the command's list argument, if it has one.
+
+        argparse stops filling such a list at the first option, and treats the words after that as unknown.
+        """
+        action = next((action for action in self._actions if action.nargs == "*" and not action.option_strings), None)
+        if action is None:
+            return
+        while unknown and not unknown[0].startswith("-"):
+            value = self._get_value_or_fail(action, unknown.pop(0))
+            setattr(arguments, action.dest, [*getattr(arguments, action.dest), value])
 
     def _get_value_or_fail(self, action: argparse.Action, word: str) -> Any:
         try:
@@ -239,6 +251,7 @@ class Parser(argparse.ArgumentParser):
             return self.error(str(error))
 
     def _check_known(self, argument: str) -> None:
+        """Raise ``ConfigurationError``, with a hint, if the argument is an option that this parser does not have."""
         flag = argument.partition("=")[0]
         if not flag.startswith("-") or flag == "-" or flag in self._option_string_actions:
             return
@@ -264,6 +277,7 @@ class Parser(argparse.ArgumentParser):
         return f"; {', and '.join(advice)}" if advice else f": '{self.prog}' takes only options"
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
+        """Override argparse's check of choices, in order to give a hint for an unknown command."""
         if action.choices is None or value in action.choices:
             return
         if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
@@ -295,7 +309,8 @@ _FOREIGN_COMMANDS = {
 def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
     """Add a flag for each setting. The help text also shows the setting's environment variable and config file key."""
     for setting in settings:
-        described = f"{setting.help} [{setting.variable}{', ' + setting.key if setting.in_file else ''}]"
+        sources = f"{setting.variable}, {setting.key}" if setting.in_file else setting.variable
+        described = f"{setting.help} [{sources}]"
         if setting.kind is ValueKind.SWITCH:
             parser.add_argument(
                 setting.flag,
@@ -432,8 +447,11 @@ class Command(msgspec.Struct, frozen=True):
 
     def all_arguments(self) -> Iterator[Argument]:
         """Yield all arguments, including those in mutually exclusive groups."""
-        for each in self.arguments:
-            yield from each if isinstance(each, tuple) else (each,)
+        for entry in self.arguments:
+            if isinstance(entry, tuple):
+                yield from entry
+            else:
+                yield entry
 
     def parameters(self) -> set[str]:
         """Return the parameter names of the command's function."""
@@ -490,7 +508,8 @@ def duration(text: str) -> timedelta:
 
 
 def _seconds(text: str) -> float:
-    return positive(duration(text).total_seconds() if text.rstrip()[-1:].isalpha() else text)
+    has_unit = text.rstrip()[-1:].isalpha()
+    return positive(duration(text).total_seconds() if has_unit else text)
 
 
 seconds = parse_as(_seconds, f"{ValueKind.SECONDS.value}, or a time such as 90m, 2h or 7d")
@@ -554,9 +573,10 @@ OnDiskT = TypeVar("OnDiskT", bound=Callable[..., Iterable[Report] | None])
 
 def listed_commands() -> dict[str, Command]:
     """Return ``COMMANDS`` in the order of ``TOPICS``, regardless of the order in which modules were imported."""
-    positions = {word: position for position, word in enumerate(word for words in TOPICS.values() for word in words)}
-    listed = sorted(COMMANDS.values(), key=lambda each: positions[each.name.partition(" ")[0]])
-    return {each.name: each for each in listed}
+    first_words = [word for words in TOPICS.values() for word in words]
+    positions = {word: position for position, word in enumerate(first_words)}
+    listed = sorted(COMMANDS.values(), key=lambda command: positions[command.name.partition(" ")[0]])
+    return {command.name: command for command in listed}
 
 
 def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:

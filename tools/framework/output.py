@@ -131,8 +131,10 @@ class RegistryReports:
             self._agents[node.node_id, agent.agent_id] = agent
         if not node.is_self:
             return Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
-        has_changed = bool(node.relays) != bool(before and before.relays) and not node.is_client
-        return _relays_report(node) if has_changed else None
+        was_relayed = before is not None and bool(before.relays)
+        if bool(node.relays) == was_relayed or node.is_client:
+            return None
+        return _relays_report(node)
 
     def _lines(self, event: RegistryEvent) -> list[str]:
         node = event.node
@@ -151,8 +153,8 @@ class RegistryReports:
         if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._known:
             self._known.discard(node.node_id)
             phrase = "is online, {way}"
-        is_out = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
-        return [f"{sign} {what} {phrase.format(way=node_route(node))}{is_out}{because}"]
+        maintenance = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
+        return [f"{sign} {what} {phrase.format(way=node_route(node))}{maintenance}{because}"]
 
 
 def _relays_report(own: NodeInfo) -> Report:
@@ -180,10 +182,12 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
         lines.append(f"! {partition_line(now)}")
     elif before.missing and not now.missing:
         lines.append("+ all nodes are reachable again")
-    if now.has_majority is False:
-        if before.has_majority is not False:
-            lines.append(f"! {MINORITY}")
-    elif before.has_majority is False:
+    # ``has_majority`` can also be None, which does not count as a lost majority.
+    was_minority = before.has_majority is False
+    is_minority = now.has_majority is False
+    if is_minority and not was_minority:
+        lines.append(f"! {MINORITY}")
+    elif was_minority and not is_minority:
         lines.append("+ jobs, strong keys and locks are available again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
 
@@ -325,20 +329,22 @@ def banner(
     """
     origin = ", created on this machine" if info.has_authority else ""
     lines = [
-        *_item("node", [f"{info.node_id}  (key {info.fingerprint})"]),
-        *_item("mesh", [f"{info.mesh}  (id {info.mesh_id}{origin})"]),
-        *_item("addresses", info.addresses),
-        *_item("transport", ["TLS 1.3, or ZeroMQ with nodes that do not use it" if uses_tls else "ZeroMQ with CURVE"]),
-        *_item("discovery", [f"{way}: {state}" for way, state in info.discovery.items()]),
-        *_item(
+        *_banner_rows("node", [f"{info.node_id}  (key {info.fingerprint})"]),
+        *_banner_rows("mesh", [f"{info.mesh}  (id {info.mesh_id}{origin})"]),
+        *_banner_rows("addresses", info.addresses),
+        *_banner_rows(
+            "transport", ["TLS 1.3, or ZeroMQ with nodes that do not use it" if uses_tls else "ZeroMQ with CURVE"]
+        ),
+        *_banner_rows("discovery", [f"{way}: {state}" for way, state in info.discovery.items()]),
+        *_banner_rows(
             "policy",
             [] if info.has_policy else ["none: every node may do everything (set one with 'zmesh policy')"],
         ),
-        *_item("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
-        *_item("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
+        *_banner_rows("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
+        *_banner_rows("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
     ]
     if DISCOVERY_ADVICE:
-        lines += _item("no peers?", [DISCOVERY_ADVICE])
+        lines += _banner_rows("no peers?", [DISCOVERY_ADVICE])
     fields = {
         "node_id": info.node_id,
         "mesh": info.mesh,
@@ -381,7 +387,8 @@ def next_machine(join: str | None) -> list[str]:
     return [f"zmesh-node --join {join}", f"(single use, valid for {minutes}; 'zmesh invite' prints another)"]
 
 
-def _item(label: str, values: Sequence[str]) -> list[str]:
+def _banner_rows(label: str, values: Sequence[str]) -> list[str]:
+    """Return a row for each value. Only the first row shows the label."""
     labels = [label] + [""] * len(values)
     return [f"  {name:<{LABEL_WIDTH}}{value}" for name, value in zip(labels, values, strict=False)]
 

@@ -51,6 +51,7 @@ def _moment(text: str, default_day: date) -> datetime:
     if words == "now":
         return datetime.now(UTC)
     match = _DAY_AND_CLOCK.fullmatch(words)
+    # A bare number is no time of day. Leave it, and all other forms, to the parser of ISO 8601.
     if match is None or not (match["day"] or match["rest"] or match["half"]):
         return datetime.fromisoformat(text.strip()).astimezone(UTC)
     day = match["day"] or str(default_day)

@@ -3,6 +3,9 @@
 The function's schema decides what a word means, so ``007`` is a number for an ``int`` and stays a string for a ``str``.
 A word that does not fit is passed on as a string: the function's node refuses it, as it does for every other caller.
 Malformed JSON is refused here, because a function that takes strings would accept it.
+
+``parse_assignment`` splits one word, ``arguments_of`` assigns the words to parameters, and ``_from_text`` converts each
+value. Every schema is treated as a union, whose *members* are its alternatives. A plain type has one member.
 """
 
 from __future__ import annotations
@@ -85,30 +88,23 @@ def arguments_of(
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
     schema = linked(schema)
     known = list(schema.get("properties", ()))
-    # Group the named words by their path, such as ``options.depth``.
-    by_name: dict[str, list[Assignment]] = {}
-    for assignment in assignments:
-        if assignment.name:
-            first, dot, rest = assignment.name.partition(".")
-            first = first.replace("-", "_")
-            if first not in known:
-                advice = nearest(first, known) if known else "; it takes no arguments"
-                raise InvalidArguments.at(
-                    function, first, f"unknown{advice} (write a value that contains = as NAME=TEXT)"
-                )
-            by_name.setdefault(first + dot + rest, []).append(assignment)
+    by_name = _group_by_path(function, known, assignments)
     positional = [assignment for assignment in assignments if not assignment.name]
-    free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
+    named_parameters = {path.partition(".")[0] for path in by_name}
+    free = [name for name in known if name not in named_parameters]
+
     arguments: dict[str, Any] = {}
     if positional and known:
         # The first positional value may be meant as a JSON object with all the arguments.
         first_value = positional[0]
-        parameter = (free or known)[0]
+        parameter = free[0] if free else known[0]
         _refuse_malformed_arguments(function, schema, parameter, first_value, files)
         if len(positional) == 1 and first_value.is_file:
             arguments = _argument_file(function, schema, parameter, first_value.text, files)
     if arguments:
+        # The only positional value was such an object, so it fills no parameter.
         positional = []
+
     if len(positional) > len(free):
         surplus = positional[len(free)].text
         raise InvalidArguments(
@@ -120,12 +116,29 @@ def arguments_of(
     from_words: dict[str, Any] = {}
     for path, given in by_name.items():
         try:
-            _put(from_words, path.split("."), _combined(_schema_at(schema, path), given, files))
+            _put(from_words, path.split("."), _parameter_value(_schema_at(schema, path), given, files))
         except ValueError as error:
             raise InvalidArguments.at(function, path, str(error)) from None
     merged: dict[str, Any] = _merged(arguments, from_words)
     _refuse_misspelt_fields(function, schema, merged)
     return merged
+
+
+def _group_by_path(function: str, known: list[str], assignments: Sequence[Assignment]) -> dict[str, list[Assignment]]:
+    """Group the named words by their path, such as ``options.depth``. Each must begin with a ``known`` parameter."""
+    by_path: dict[str, list[Assignment]] = {}
+    for assignment in assignments:
+        if not assignment.name:
+            continue
+        parameter, dot, field_path = assignment.name.partition(".")
+        parameter = parameter.replace("-", "_")
+        if parameter not in known:
+            advice = nearest(parameter, known) if known else "; it takes no arguments"
+            raise InvalidArguments.at(
+                function, parameter, f"unknown{advice} (write a value that contains = as NAME=TEXT)"
+            )
+        by_path.setdefault(parameter + dot + field_path, []).append(assignment)
+    return by_path
 
 
 def _refuse_misspelt_fields(function: str, schema: Schema, arguments: dict[str, Any]) -> None:
@@ -243,35 +256,36 @@ def _schema_at(schema: Schema, path: str) -> Schema:
     for step in path.split("."):
         objects = [member for member in alternatives(schema) if member.get("type") == "object"]
         found = [member["properties"][step] for member in objects if step in member.get("properties", ())]
-        if not found and objects and all("properties" in member for member in objects):
+        has_fixed_fields = bool(objects) and all("properties" in member for member in objects)
+        if has_fixed_fields and not found:
             # The function would ignore it, and the user would believe that it had an effect.
             raise ValueError(f"unknown{nearest(step, [name for member in objects for name in member['properties']])}")
         if found:
             schema = {"anyOf": found}
         elif objects:
-            schema = _part(objects[0], "additionalProperties")
+            schema = _subschema(objects[0], "additionalProperties")
         else:
             schema = {}
     return schema
 
 
-def _part(schema: Schema, key: str) -> Schema:
+def _subschema(schema: Schema, key: str) -> Schema:
     part = schema.get(key)
     return part if isinstance(part, dict) else {}
 
 
-def _item(array: Schema, index: int) -> Schema:
+def _item_schema(array: Schema, index: int) -> Schema:
     fixed = array.get("prefixItems", ())
-    return fixed[index] if index < len(fixed) else _part(array, "items")
+    return fixed[index] if index < len(fixed) else _subschema(array, "items")
 
 
-def _combined(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
+def _parameter_value(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
     """The value of one parameter. A name that is given several times makes a list."""
     if len(given) == 1:
         return _value(schema, given[0], files)
     for array in alternatives(schema):
         if array.get("type", "array") == "array" and "enum" not in array:
-            return [_value(_item(array, index), assignment, files) for index, assignment in enumerate(given)]
+            return [_value(_item_schema(array, index), assignment, files) for index, assignment in enumerate(given)]
     raise ValueError("given twice")
 
 
@@ -311,11 +325,11 @@ def _from_text(schema: Schema, text: str) -> Any:
     is_text = _takes_text(schema)
     for member in members:
         if _choices(member):
-            value = _chosen(member, text)
+            value = _parse_choice(member, text)
         elif is_text:
             value = _exact_json(member, text)
         else:
-            value = _converted(member, text)
+            value = _parse_leniently(member, text)
         if value is not _NO_MATCH:
             return value
     return _normalized_time(members, text)
@@ -341,7 +355,7 @@ def _choices(schema: Schema) -> Sequence[Any]:
     return [schema["const"]] if "const" in schema else schema.get("enum", ())
 
 
-def _chosen(schema: Schema, text: str) -> Any:
+def _parse_choice(schema: Schema, text: str) -> Any:
     """Match a word with one of an enumeration's values, ignoring case if that leaves only one match."""
     choices = _choices(schema)
     if text in choices:
@@ -370,7 +384,7 @@ def _exact_json(schema: Schema, text: str) -> Any:
     return value if is_exact and not isinstance(value, str) else _NO_MATCH
 
 
-def _converted(schema: Schema, text: str) -> Any:
+def _parse_leniently(schema: Schema, text: str) -> Any:
     """Convert a word to the schema's type, and accept informal spellings such as ``yes`` or ``1,2,3``."""
     kind = schema.get("type")
     word = text.strip()
@@ -382,9 +396,9 @@ def _converted(schema: Schema, text: str) -> Any:
         number = parse_number(word)
         return _NO_MATCH if number is None else number
     if _is_structure(schema, word):
-        return _structure(text)
+        return _parse_structure(text)
     if kind == "array" and word.lower() not in ("null", "none"):
-        return _listed(schema, word)
+        return _parse_list(schema, word)
     return _NO_MATCH
 
 
@@ -396,9 +410,10 @@ def _is_structure(schema: Schema, word: str) -> bool:
     return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
 
 
-def _structure(text: str) -> Any:
+def _parse_structure(text: str) -> Any:
     """Parse a list or an object, written as JSON or as a Python literal."""
-    # Python strips more kinds of space than JSON does. The line breaks stay, so that an error has the right line.
+    # JSON allows only a few kinds of whitespace, so turn leading whitespace into plain spaces. The line breaks stay,
+    # so that an error names the right line.
     text = re.sub(r"\A\s+", lambda space: re.sub(r"[^\r\n]", " ", space[0]), text.rstrip())
     try:
         return parse_json(text)
@@ -424,19 +439,25 @@ def _syntax_problem(error: Exception, text: str) -> str:
     return f"{problem}; {_QUOTING_ADVICE}" if has_lost_its_quotes else problem
 
 
-def _listed(schema: Schema, word: str) -> list[Any]:
+def _parse_list(schema: Schema, word: str) -> list[Any]:
     """Parse a list with one item per line, or with items between commas. A sentence with a comma is one item."""
     lines = _LINE_END.split(word)
     if schema.get("format") == "ndarray":
         return parse_table(lines, has_integers=_has_integers(schema))
     parts = [line for line in lines if line.strip()]
-    if len(parts) == 1 and not word.startswith("{") and not (_has_strings(schema) and " " in word):
+    if len(parts) == 1 and not word.startswith("{") and not _is_sentence(schema, word):
         parts = word.split(",")
-    return [_from_text(_item(schema, index), part) for index, part in enumerate(parts)]
+    return [_from_text(_item_schema(schema, index), part) for index, part in enumerate(parts)]
+
+
+def _is_sentence(array: Schema, word: str) -> bool:
+    return _has_strings(array) and " " in word
 
 
 def _has_strings(array: Schema) -> bool:
-    return any(member.get("type") == "string" and not _choices(member) for member in alternatives(_item(array, 0)))
+    return any(
+        member.get("type") == "string" and not _choices(member) for member in alternatives(_item_schema(array, 0))
+    )
 
 
 def _has_integers(array: Schema) -> bool:
