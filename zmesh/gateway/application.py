@@ -3,6 +3,9 @@
 Every request first passes ``_RequestFilter``, which checks its origin and the load. Unless its route is public, it then
 passes ``_Authenticator``, which checks its token. A ``NetworkError`` from a handler becomes a JSON response, with the
 status from ``status_of``.
+
+The layers share these entries of ``scope["state"]``: ``body`` is the request's reservation of memory, ``caller`` is the
+owner of its token, ``authorized`` interrupts it if it loses a right, and ``has_begun`` is set once its response starts.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class _RequestFilter:
         except (Refused, Overloaded) as error:
             await _error_response(scope, error)(scope, receive, send)
         except asyncio.CancelledError:
+            # A request that is cancelled because the gateway shuts down gets an error response.
             if scope["type"] != "http" or not self._gateway.closing.done():
                 raise
             # If the response has already begun, no error can be sent, and it is left incomplete.
@@ -135,19 +139,25 @@ class _RequestFilter:
         origin = headers.get("origin")
         if origin is None or origin in self._origins or headers.get("sec-fetch-site") == "same-origin":
             return
-        if origin.partition("://")[2] != headers.get("host"):
+        _, _, origin_host = origin.partition("://")
+        if origin_host != headers.get("host"):
             raise Refused(
                 f"the origin {origin!r:.200} is not allowed to call this gateway: allow it with --http-origin"
             )
 
 
 def _with_headers(scope: Scope, send: Send) -> Send:
-    """Stop browsers from guessing the type of a response, because agents can answer with any content."""
+    """Wrap ``send`` to note when the response begins, and to add security headers.
+
+    Agents can answer with any content, so browsers must neither guess its type nor run it.
+    """
 
     async def sending(message: Message) -> None:
         if message["type"] == "http.response.start":
             scope["state"]["has_begun"] = True
-            if (authorized := scope["state"].get("authorized")) is not None:
+            # From now on, a lost right can no longer be reported by an error response.
+            authorized = scope["state"].get("authorized")
+            if authorized is not None:
                 authorized.stop_cancelling()
             headers = MutableHeaders(scope=message)
             headers.setdefault("X-Content-Type-Options", "nosniff")
@@ -192,7 +202,8 @@ def _error_response(scope: Scope, error: NetworkError) -> Response:
 
 
 async def _handle_error(request: Request, error: Exception) -> Response:
-    if (caller := request.scope["state"].get("caller")) is not None:
+    caller = request.scope["state"].get("caller")
+    if caller is not None:
         caller.record_refusal(error)
     return _error_response(request.scope, error if isinstance(error, NetworkError) else NetworkError(str(error)))
 

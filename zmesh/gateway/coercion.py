@@ -25,13 +25,13 @@ _BOOLEANS: Final = {"yes": True, "true": True, "no": False, "false": False}
 def accepts_string(schema: object) -> bool:
     """Whether a schema accepts any string. Enumerations and bytes in base64 do not count."""
     return any(
-        each.get("type", "string") == "string" and not each.keys() & {"enum", "const", "contentEncoding"}
-        for each in alternatives(schema)
+        choice.get("type", "string") == "string" and not choice.keys() & {"enum", "const", "contentEncoding"}
+        for choice in alternatives(schema)
     )
 
 
 def accepts_only_strings(schema: object) -> bool:
-    return all(each.get("type") in ("string", "null") for each in alternatives(schema))
+    return all(choice.get("type") in ("string", "null") for choice in alternatives(schema))
 
 
 def coerce_text(text: str, schema: object) -> Raw:
@@ -40,13 +40,13 @@ def coerce_text(text: str, schema: object) -> Raw:
         return raw_of(text)
     word = text.strip().rstrip(".!").casefold()
     choices = alternatives(schema)
-    names = [name for each in choices for name in _values_of(each) if isinstance(name, str)]
+    names = [name for choice in choices for name in _values_of(choice) if isinstance(name, str)]
     if text in names:
         return raw_of(text)
     for name in names:
         if name.casefold() in (word, text.casefold()):
             return raw_of(name)
-    if word in _BOOLEANS and any(each.get("type") == "boolean" for each in choices):
+    if word in _BOOLEANS and any(choice.get("type") == "boolean" for choice in choices):
         return raw_of(_BOOLEANS[word])
     return json_or_string(text)
 

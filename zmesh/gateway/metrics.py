@@ -115,7 +115,8 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
 
 async def _ask_store_node(network: AgentNetwork) -> None:
     with suppress(NetworkError):
-        if (record := _store_node(network)) is not None:
+        record = _store_node(network)
+        if record is not None:
             _store_reports[network] = await network.activity(record.node_id, JOBS_TIMEOUT_S)
             return
     _store_reports.pop(network, None)
@@ -209,6 +210,7 @@ class MeshCollector(Collector):
 def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
     if not network.is_joined:
         return []
+    # Every metric has these labels. The functions below take them as their parameter ``node``.
     node = {"node_id": network.node_id}
     statistics = network.statistics()
     store = _store_reports.get(network)
@@ -306,18 +308,21 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     )
     size = GaugeMetricFamily("zmesh_job_queue_bytes", "Size of a function's unfinished jobs.", labels=labels)
     limit = GaugeMetricFamily("zmesh_job_queue_limit_bytes", "Size at which a queue refuses jobs.", labels=labels)
-    for each in sorted(counts, key=lambda each: not each.obstacle)[:MAX_FUNCTIONS]:
-        values = [*node.values(), each.function]
+
+    # If there are too many functions, keep those whose jobs cannot continue.
+    stuck_first = sorted(counts, key=lambda queue: not queue.obstacle)
+    for queue in stuck_first[:MAX_FUNCTIONS]:
+        values = [*node.values(), queue.function]
         for state in JobState:
-            jobs.add_metric([*values, state.value], getattr(each, state.value))
-        workers.add_metric(values, each.workers)
-        stuck.add_metric(values, each.stuck)
-        delayed.add_metric(values, each.delayed)
-        size.add_metric(values, each.queue_bytes)
-        limit.add_metric(values, each.queue_limit_bytes)
-        lacks_worker = each.obstacle and not each.workers
-        due = each.queued - each.delayed
-        without_worker.add_metric(values, due + each.running + each.asking if lacks_worker else 0)
+            jobs.add_metric([*values, state.value], getattr(queue, state.value))
+        workers.add_metric(values, queue.workers)
+        stuck.add_metric(values, queue.stuck)
+        delayed.add_metric(values, queue.delayed)
+        size.add_metric(values, queue.queue_bytes)
+        limit.add_metric(values, queue.queue_limit_bytes)
+        lacks_worker = queue.obstacle and not queue.workers
+        needing_worker = queue.queued - queue.delayed + queue.running + queue.asking
+        without_worker.add_metric(values, needing_worker if lacks_worker else 0)
     yield from (jobs, workers, delayed, stuck, without_worker, size, limit)
 
 
@@ -336,7 +341,9 @@ def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Me
     yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
     text = "Time until a machine's certificate expires, if that is soon. Only reported by CA machines."
     family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*node, "machine"])
-    for machine, end_ms in _expiring(network.config.home, info.mesh, now - now % INVENTORY_CACHE_MS).items():
+    # ``_expiring`` is cached by its arguments, so rounding the time down gives the cache its lifetime.
+    rounded_now = now - now % INVENTORY_CACHE_MS
+    for machine, end_ms in _expiring(network.config.home, info.mesh, rounded_now).items():
         family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
     yield family
 
@@ -344,8 +351,9 @@ def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Me
 def _tokens(network: AgentNetwork, node: Mapping[str, str]) -> Metric:
     text = "Time until a token or ZeroMQ key that is in use expires, if that is soon."
     family = GaugeMetricFamily("zmesh_token_left_seconds", text, labels=[*node, "token", "lifetime"])
-    for each in expiring_tokens(network)[:MAX_EXPIRING]:
-        family.add_metric([*node.values(), each.name, "short" if each.is_short_lived else "long"], each.left_ms / 1000)
+    for token in expiring_tokens(network)[:MAX_EXPIRING]:
+        lifetime = "short" if token.is_short_lived else "long"
+        family.add_metric([*node.values(), token.name, lifetime], token.left_ms / 1000)
     return family
 
 
@@ -358,8 +366,11 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
     except KeystoreError:
         # Omit this metric if the keystore is unreadable or, as in a simulation, does not exist.
         return {}
-    members = (each for each in machines if each.expires_ms and not (each.is_revoked or each.home))
-    ends = {each.name: each.expires_ms for each in sorted(members, key=lambda each: each.expires_ms)}
+    members = [machine for machine in machines if machine.expires_ms and not (machine.is_revoked or machine.home)]
+    # If a name occurs several times, its latest expiry comes last, and wins.
+    members.sort(key=lambda machine: machine.expires_ms)
+    ends = {machine.name: machine.expires_ms for machine in members}
+    # Keep the expiries that are closest to now, whether they are past or future.
     soon = sorted((abs(end - now), name) for name, end in ends.items() if end < now + EXPIRING_MS)
     return {name: ends[name] for _, name in soon[:MAX_EXPIRING]}
 
@@ -367,14 +378,15 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     """Yield gauges for relayed nodes, for CPU overload, and for the number of nodes and agents in each state."""
     listed = network.registry.nodes()
-    relayed = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
+    present = (member for member in listed if member.status is not NodeStatus.DISCONNECTED)
+    relayed = sum(1 for member in present if network.node_id in member.relays)
     yield _gauge(
         "zmesh_relay_guests", "Nodes that are not directly reachable, and use this node as their relay.", relayed, node
     )
     slowdown = node_of(network).control.statistics().slowdown
     yield _gauge("zmesh_overload_ratio", "The factor by which CPU overload delays failure detection.", slowdown, node)
-    nodes = Counter(each.status for each in listed if not (each.is_client or each.has_left))
-    agents = Counter(each.status for each in network.registry.agents())
+    nodes = Counter(member.status for member in listed if not (member.is_client or member.has_left))
+    agents = Counter(agent.status for agent in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):
         family = GaugeMetricFamily(f"zmesh_{name}", f"{name.title()} of the mesh, by state.", labels=[*node, "status"])
         for status in NodeStatus:

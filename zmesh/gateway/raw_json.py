@@ -113,5 +113,6 @@ def _object_decoder(names: tuple[str, ...], forbid_unknown: bool) -> msgspec.jso
 
 @lru_cache(CACHED_DECODERS)
 def _array_decoder(limit: int) -> msgspec.json.Decoder[Any]:
+    """Build a decoder for the first ``limit`` items. It skips further ones, and leaves missing ones empty."""
     fields = [(f"item{at}", Raw, Raw()) for at in range(limit)]
     return msgspec.json.Decoder(msgspec.defstruct("Items", fields, array_like=True))

@@ -111,6 +111,7 @@ class SchemaValidator:
             if not schema:
                 raise Mismatch("", UNKNOWN)
             return value
+        # Long lists of choices or required names cost extra steps.
         self._steps_left -= (len(schema.enum or ()) + len(schema.required)) // COMPARISONS_PER_STEP
         _check_type(schema, value)
         checked = self._check_content(schema, value)
@@ -137,8 +138,11 @@ class SchemaValidator:
             return checked
         if isinstance(value, list):
             _check_bounds("a length", len(value), schema.min_items, schema.max_items)
-            first = dict(enumerate(schema.prefix_items[: len(value)]))
-            return [self._check_part(at, first.get(at, schema.items), item) for at, item in enumerate(value)]
+            # The first items may each have a schema of their own. ``items`` applies to the others.
+            by_index = dict(enumerate(schema.prefix_items[: len(value)]))
+            return [
+                self._check_part(index, by_index.get(index, schema.items), item) for index, item in enumerate(value)
+            ]
         if isinstance(value, str):
             _check_bounds("a length", len(value), schema.min_length, schema.max_length)
             try:
@@ -151,6 +155,7 @@ class SchemaValidator:
         return int(value) if schema.type == "integer" else value
 
     def _check_part(self, step: str | int, schema: _Keywords | bool, value: object) -> object:
+        """Check an item or a field. If it fails, add ``step``, its index or name, to the error's path."""
         try:
             return self._check(schema, value)
         except Mismatch as error:
@@ -175,8 +180,12 @@ class SchemaValidator:
 def _check_type(schema: _Keywords, value: Any) -> None:
     actual = _json_type(value)
     allowed = [schema.type] if isinstance(schema.type, str) else schema.type
-    if allowed is not None and actual not in allowed and not (actual == "integer" and "number" in allowed):
-        raise Mismatch("", f"expected {' or '.join(allowed)}, got {shown(value)}")
+    if allowed is not None and actual not in allowed:
+        counts_as_number = actual == "integer" and "number" in allowed
+        if not counts_as_number:
+            raise Mismatch("", f"expected {' or '.join(allowed)}, got {shown(value)}")
+
+    # The types are compared too, because True equals 1 in Python.
     choices = schema.enum if schema.const is UNSET else [schema.const]
     if choices is not None and not any(each == value and _json_type(each) == actual for each in choices):
         raise not_among([shown(each) for each in choices[: SHOWN_CHOICES + 1]], value)

@@ -121,6 +121,7 @@ async def card_without_name(_: Request) -> Response:
 
 
 def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
+    """Build an agent card. ``info`` is None for a client without a token, which gets a generic card."""
     text = "Send a token with the request for this card, or request the extended card, to see what this agent does."
     usage = text
     inputs = [TEXT, DATA]
@@ -133,7 +134,9 @@ def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
             inputs.append(FILE)
         if may_return_file(info):
             outputs.append(FILE)
-        version = hashlib.sha256(msgspec.json.encode(msgspec.structs.replace(info, nodes=()))).hexdigest()[:12]
+        # The version changes with the function's description, but not with the nodes that serve it.
+        without_nodes = msgspec.structs.replace(info, nodes=())
+        version = hashlib.sha256(msgspec.json.encode(without_nodes)).hexdigest()[:12]
     url = f"{_public_url(request)}/a2a/{quote(name, safe='')}/"
     return {
         "name": name,
@@ -174,14 +177,17 @@ def _public_url(request: Request) -> str:
 
         Each proxy adds to the end, so the first value is from the one that the client has called.
         """
-        pairs = (pair.strip().partition("=") for pair in headers.get("forwarded", "").partition(",")[0].split(";"))
+        first_proxy, _, _ = headers.get("forwarded", "").partition(",")
+        pairs = (pair.strip().partition("=") for pair in first_proxy.split(";"))
         standard = next((value.strip('"') for key, _, value in pairs if key.lower() == what), "")
         return standard or headers.get(f"x-forwarded-{what}", "").partition(",")[0].strip()
 
     scheme = forwarded("proto").lower() or scope.get("scheme", "http")
     host = forwarded("host") or headers.get("host") or request.url.netloc
     port = forwarded("port")
-    if port and not re.search(r":\d+$", host) and port != {"http": "80", "https": "443"}.get(scheme):
+    default_port = {"http": "80", "https": "443"}.get(scheme)
+    host_has_port = re.search(r":\d+$", host) is not None
+    if port and port != default_port and not host_has_port:
         host = f"{host}:{port}"
     if scheme not in ("http", "https") or not _HOST.fullmatch(host):
         address = f"{scheme}://{host}"
@@ -228,7 +234,8 @@ def _method(request: Request, rpc: RpcRequest) -> str:
         )
     method = rpc.method()
     version = request.headers.get("a2a-version") or request.query_params.get("A2A-Version")
-    version = version or ("0.3" if method.startswith(("message/", "tasks/", "agent/")) else PROTOCOL)
+    if not version:
+        version = "0.3" if method.startswith(("message/", "tasks/", "agent/")) else PROTOCOL
     if version.split(".")[:2] != PROTOCOL.split("."):
         raise A2AError(
             A2AErrorCode.VERSION_NOT_SUPPORTED,
@@ -255,12 +262,14 @@ async def _perform(request: Request, name: str, method: str, rpc: RpcRequest) ->
         return await tasks.subscribe(rpc.params(TaskParams).id)
     if method == "ListTasks":
         return await tasks.page(rpc.params(TaskFilter))
+    # The only remaining method is GetExtendedAgentCard.
     return _card(request, name, await function_named(caller, name))
 
 
 async def _send(
     request: Request, tasks: FunctionTasks, params: SendMessageParams, *, is_streamed: bool
 ) -> Json | Events:
+    """Handle a client's message, which answers a task's question, starts a task, or calls an ordinary function."""
     message = params.message
     if params.configuration.task_push_notification_config:
         raise A2AError(A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)

@@ -132,7 +132,7 @@ class RpcRequest:
     """One request of JSON-RPC. It has its ``id`` even if it is invalid, so that the error reaches its sender."""
 
     def __init__(self, body: bytes) -> None:
-        self._unreadable = ""
+        self._parse_error = ""
         self._params = EMPTY_OBJECT
         try:
             fields = fields_of(validated(body), ("jsonrpc", "id", "method", "params"))
@@ -140,7 +140,7 @@ class RpcRequest:
             self._fields: Json = {name: decoded(value) for name, value in fields.items()}
         except msgspec.DecodeError as error:
             self._fields = outline(body)
-            self._unreadable = str(error)
+            self._parse_error = str(error)
         found = self._fields.get("id")
         if type(found) is float and found.is_integer():
             found = int(found)
@@ -148,8 +148,8 @@ class RpcRequest:
 
     def method(self) -> str:
         """Return the method's name. Raises ``A2AError`` if this is no valid request."""
-        if self._unreadable:
-            raise A2AError(A2AErrorCode.JSON_PARSE, self._unreadable)
+        if self._parse_error:
+            raise A2AError(A2AErrorCode.JSON_PARSE, self._parse_error)
         method = self._fields.get("method")
         if self._fields.get("jsonrpc") != "2.0" or not isinstance(method, str) or self._id is None:
             raise A2AError(
@@ -201,7 +201,7 @@ def _with_linked_schemas(info: FunctionInfo) -> FunctionInfo:
 def text_parameter(info: FunctionInfo) -> str | None:
     """The parameter that gets the text of a message without other parts; None if that text must be JSON."""
     info = _with_linked_schemas(info)
-    name = _text_goes_to(info, {})
+    name = _parameter_for_text(info, {})
     return name if name is not None and not _takes_object(info.arguments["properties"][name]) else None
 
 
@@ -216,9 +216,11 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     info = _with_linked_schemas(info)
     parameters: Json = info.arguments.get("properties", {})
     arguments: Json = {}
+
+    # Data parts come first. Files then fill the free file parameters, and the text supplies what is still missing.
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
-    for each in data:
-        arguments |= _by_name(each, info, arguments)
+    for value in data:
+        arguments |= _as_named_arguments(value, info, arguments)
         # The function will refuse these arguments anyway, and further parts could add millions more.
         if len(arguments) > len(parameters):
             break
@@ -238,15 +240,15 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
 
 def _from_text(text: str, info: FunctionInfo, given: Json) -> Json:
     """The arguments that the text of a message adds."""
-    name = _text_goes_to(info, given)
+    name = _parameter_for_text(info, given)
     if name is not None:
         schema = info.arguments["properties"][name]
         if accepts_string(schema):
             return {name: text}
-        return _by_name(coerce_text(text, schema), info, given)
+        return _as_named_arguments(coerce_text(text, schema), info, given)
     value = json_or_string(text)
     if is_object(value) or _missing(info, given):
-        return _by_name(value, info, given)
+        return _as_named_arguments(value, info, given)
     return {}
 
 
@@ -256,6 +258,7 @@ def answer_in(parts: Sequence[Part], schema: Json | None) -> bytes:
 
 
 def _answer_value(parts: Sequence[Part], schema: Json) -> object:
+    """Return the message's first file, or else its first data part, or else its text."""
     for part in _files(parts):
         if not _takes_file(schema):
             raise A2AError(
@@ -289,7 +292,7 @@ def _missing(info: FunctionInfo, given: Json) -> list[str]:
     return [name for name in info.arguments.get("required", ()) if name not in given and name in parameters]
 
 
-def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
+def _parameter_for_text(info: FunctionInfo, given: Json) -> str | None:
     """The parameter that gets the text of a message.
 
     This is the only required parameter that is missing. If none is missing, it is the first one without a value,
@@ -303,16 +306,19 @@ def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
     return None
 
 
-def _by_name(value: Raw, info: FunctionInfo, given: Json) -> Json:
+def _as_named_arguments(value: Raw, info: FunctionInfo, given: Json) -> Json:
     """Convert a JSON value to named arguments.
 
     The value is either an object of arguments, or the value of the only parameter that is missing.
     """
     parameters = info.arguments.get("properties", {})
-    name = _text_goes_to(info, given)
+    name = _parameter_for_text(info, given)
     try:
-        if is_object(value) and (name is None or not _takes_object(parameters[name]) or fields_of(value, [name])):
-            return members_of(value, parameters)
+        if is_object(value):
+            # If the missing parameter takes an object, then this is that object, unless it has the parameter's name.
+            is_single_argument = name is not None and _takes_object(parameters[name]) and not fields_of(value, [name])
+            if not is_single_argument:
+                return members_of(value, parameters)
     except msgspec.DecodeError as error:
         raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
     if name is None:
@@ -330,7 +336,8 @@ def _file_fields(choice: Json) -> set[str]:
     if not isinstance(properties, dict):
         return set()
     fields = set(properties)
-    if "media_type" in fields and fields & {"raw", "url"} and fields <= set(_FILE_FIELDS):
+    has_required_fields = "media_type" in fields and ("raw" in fields or "url" in fields)
+    if has_required_fields and fields <= set(_FILE_FIELDS):
         return fields
     return set()
 
@@ -340,6 +347,7 @@ def _takes_file(schema: object) -> bool:
 
 
 def _file_value(part: Part, schema: object) -> object:
+    """Convert a file part to what the schema takes: a class that stands for a file, or bytes in base64."""
     content = {"url": part.url} if part.raw is None else {"raw": _standard_base64(part.raw)}
     for each in alternatives(schema):
         if content.keys() <= _file_fields(each):
@@ -401,8 +409,11 @@ def part_of(value: bytes, *, is_bytes: bool = False) -> Json:
         return {"raw": text, "mediaType": "application/octet-stream"} if is_bytes else {"text": text}
     with contextlib.suppress(msgspec.DecodeError):
         fields = msgspec.json.decode(value, type=_FileFields)
-        if fields.get("media_type") and (fields.get("raw") is None) != (fields.get("url") is None):
-            return {_FILE_FIELDS[name]: each for name, each in fields.items() if each is not None}
+        has_content = fields.get("raw") is not None
+        has_url = fields.get("url") is not None
+        # An object stands for a file if it has a media type, and either content or a URL.
+        if fields.get("media_type") and has_content != has_url:
+            return {_FILE_FIELDS[name]: field for name, field in fields.items() if field is not None}
     return {"data": msgspec.Raw(value), "mediaType": "application/json"}
 
 

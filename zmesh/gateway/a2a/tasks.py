@@ -132,8 +132,9 @@ class FunctionTasks:
             tags[BYTES] = ""
         try:
             arguments = arguments_in(message.parts, info)
-            about = msgspec.json.encode([self.function, message.message_id, message.context_id])
-            ids = (hashlib.sha256(b"%d%b%b" % (use, about, arguments)).hexdigest()[:32] for use in range(MAX_REUSES))
+            identity = msgspec.json.encode([self.function, message.message_id, message.context_id])
+            # Each deliberate reuse of the message gets the next of these ids. After the last, zmesh picks a random one.
+            ids = (hashlib.sha256(b"%d%b%b" % (use, identity, arguments)).hexdigest()[:32] for use in range(MAX_REUSES))
             while True:
                 job = await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
                 if job.is_new:
@@ -164,7 +165,7 @@ class FunctionTasks:
             await job.answer_json(answer_in(message.parts, status.schema), question_id=status.question_id)
         except InvalidArguments as error:
             raise with_schema(error, status.schema) from None
-        return JobTask(job, _working(status), status.question_id)
+        return JobTask(job, _as_working(status), status.question_id)
 
     async def get(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
@@ -172,7 +173,8 @@ class FunctionTasks:
 
     async def cancel(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
-        if not await job.cancel():
+        was_cancelled = await job.cancel()
+        if not was_cancelled:
             raise A2AError(A2AErrorCode.TASK_NOT_CANCELABLE, "the task has already finished: GetTask shows its outcome")
         return _task(await job.status())
 
@@ -186,15 +188,17 @@ class FunctionTasks:
 
     async def page(self, task_filter: TaskFilter) -> Json:
         """One page of ``ListTasks``. The tasks that have changed last come first."""
-        found = sorted(
-            filter(task_filter.matches, await self._jobs.list(self.function, limit=MAX_SEARCHED)), key=_sort_key
-        )
-        left = [status for status in found if not task_filter.page_token or _sort_key(status) < task_filter.page_token]
+        newest_jobs = await self._jobs.list(self.function, limit=MAX_SEARCHED)
+        found = sorted(filter(task_filter.matches, newest_jobs), key=_sort_key)
+        token = task_filter.page_token
+        remaining = [status for status in found if not token or _sort_key(status) < token]
+
         tasks: list[Json] = []
         size = 0
         last = ""
-        while left and len(tasks) < task_filter.page_size and size < PAGE_BYTES:
-            status = left.pop()
+        while remaining and len(tasks) < task_filter.page_size and size < PAGE_BYTES:
+            # The list is sorted oldest first, so the page is taken from its end.
+            status = remaining.pop()
             last = _sort_key(status)
             task = _task(status)
             if task_filter.include_artifacts and status.state is JobState.DONE:
@@ -203,8 +207,8 @@ class FunctionTasks:
             elif task_filter.include_artifacts:
                 task["artifacts"] = []
             tasks.append(task)
-        more = last if left else ""
-        return {"tasks": tasks, "nextPageToken": more, "pageSize": task_filter.page_size, "totalSize": len(found)}
+        next_token = last if remaining else ""
+        return {"tasks": tasks, "nextPageToken": next_token, "pageSize": task_filter.page_size, "totalSize": len(found)}
 
 
 class JobTask:
@@ -220,7 +224,7 @@ class JobTask:
         self._status = status
         self._answered = answered
         # A retried message may find its task already finished or asking. There is then nothing to wait for.
-        self._is_settled = is_repeated and (status.has_ended or status.state is JobState.ASKING)
+        self._has_nothing_to_wait_for = is_repeated and (status.has_ended or status.state is JobState.ASKING)
 
     async def described(self) -> Json:
         task = _task(self._status)
@@ -250,13 +254,13 @@ class JobTask:
 
     async def _changes(self) -> AsyncGenerator[JobStatus]:
         """Yield the changes that a client can see. A step, or a move to another node, is not one of them."""
-        if self._is_settled:
+        if self._has_nothing_to_wait_for:
             return
         async with contextlib.aclosing(self._job.watch()) as statuses:
             async for found in statuses:
                 before = self._status
-                self._status = _working(found) if is_answered(found, self._answered) else found
-                if _visible(before) == _visible(self._status):
+                self._status = _as_working(found) if is_answered(found, self._answered) else found
+                if _visible_fields(before) == _visible_fields(self._status):
                     continue
                 yield self._status
                 if self._status.state is JobState.ASKING and self._status.question_id != before.question_id:
@@ -271,11 +275,11 @@ async def _was_received(job: ClientJob) -> bool:
     return job.found.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
 
 
-def _working(status: JobStatus) -> JobStatus:
+def _as_working(status: JobStatus) -> JobStatus:
     return msgspec.structs.replace(status, state=JobState.RUNNING, question_id="")
 
 
-def _visible(status: JobStatus) -> object:
+def _visible_fields(status: JobStatus) -> object:
     return _state_of(status), status_text(status), status.question_id, status.fraction
 
 
@@ -305,7 +309,7 @@ def _task_status(status: JobStatus) -> Json:
         is_asking = status.state is JobState.ASKING
         about = {"schema": status.schema} if is_asking else {"fraction": status.fraction}
         # The message's id is derived from the status, so that every gateway uses the same one.
-        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible(status)}").hex
+        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible_fields(status)}").hex
         metadata = {key: value for key, value in about.items() if value is not None}
         fields["message"] = agent_message(
             name, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata

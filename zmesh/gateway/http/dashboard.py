@@ -116,7 +116,9 @@ async def live(request: Request, _: NoParams) -> Response:
             agent_count = whole.agent_count - len(whole.agents) + len(shown)
             functions = {name: nodes for name, nodes in whole.functions.items() if caller.may(ASK, name)}
             view = replace(whole, agents=shown, agent_count=agent_count, functions=functions)
-            yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
+            if not caller.may(Act.ADMINISTER, "the mesh"):
+                view = view.without_details()
+            yield "mesh", view
 
     return await event_stream(request, views())
 
@@ -130,9 +132,12 @@ async def function_history(request: Request, params: HistoryParams) -> Response:
     caller = caller_of(request)
     found = await gateway_of(request).network.function_history(params.function)
     is_operator = caller.may(Act.ADMINISTER, "the mesh")
-    return json_response(
-        [each for each in found if (is_operator if each.kind == "jobs" else caller.may(ASK, each.function))]
-    )
+    shown = []
+    for history in found:
+        may_see = is_operator if history.kind == "jobs" else caller.may(ASK, history.function)
+        if may_see:
+            shown.append(history)
+    return json_response(shown)
 
 
 @operation("GET", "/v1/losses", CountParams, list[Loss])
@@ -156,7 +161,8 @@ async def audit(request: Request, params: CountParams) -> Response:
     network = gateway_of(request).network
     # Name the mesh, because the home directory may contain others.
     files = Keystore(network.config.home, network.info().mesh).audit()
-    return json_response((await asyncio.to_thread(files.last, params.count))[::-1])
+    oldest_first = await asyncio.to_thread(files.last, params.count)
+    return json_response(oldest_first[::-1])
 
 
 @operation("GET", "/v1/leaders", NoParams, Leaders)
@@ -167,6 +173,7 @@ async def leaders(request: Request, _: NoParams) -> Response:
     try:
         strong = await network.state.strong_status()
     except UsageError:
+        # The mesh uses etcd, which has no Raft status.
         strong = None
     # Ask for the holders only if a store exists, because asking would create one.
     has_store = strong is None or bool(strong.voters)
@@ -239,6 +246,7 @@ async def tail(request: Request, params: TailParams) -> Response:
 
 
 async def _tail_events(request: Request, params: TailParams) -> Events:
+    """Collect a topic's messages in a background task, and yield the latest ones at most once per interval."""
     gateway = gateway_of(request)
     latest: deque[TailMessage] = deque(maxlen=TAIL_MESSAGES)
     published = 0
@@ -263,6 +271,7 @@ async def _tail_events(request: Request, params: TailParams) -> Events:
                 observing(gateway.network, agent, [params.pattern], last=params.last)
             )
             collecting = gateway.tasks.spawn(collect(items))
+            # These callbacks run in reverse order: the task is cancelled, and then awaited.
             stack.push_async_callback(asyncio.wait, [collecting])
             stack.callback(collecting.cancel)
             while True:

@@ -1,4 +1,9 @@
-"""The HTTP API of jobs, below ``/v1/jobs``."""
+"""The HTTP API of jobs, below ``/v1/jobs``.
+
+Each handler parses its request, and calls ``ClientJobs``, which checks the rights. A lookup gives a ``ClientJob``
+handle, whose attribute ``found`` is the job's status at the time of the lookup. The handlers' docstrings appear in the
+OpenAPI document.
+"""
 
 from __future__ import annotations
 
@@ -230,10 +235,10 @@ async def job(request: Request, _: NoParams) -> Response:
 @operation("GET", "/v1/jobs/{function}/{id}/events", NoParams, {"status": JobStatus})
 async def job_events(request: Request, _: NoParams) -> Response:
     """Report the status of a job, and then each change, until it has ended."""
-    found = await _job(request)
+    handle = await _job(request)
 
     async def changes() -> Events:
-        async with contextlib.aclosing(found.watch()) as statuses:
+        async with contextlib.aclosing(handle.watch()) as statuses:
             async for status in statuses:
                 yield "status", status
 
@@ -243,7 +248,7 @@ async def job_events(request: Request, _: NoParams) -> Response:
 @operation("GET", "/v1/jobs/{function}/{id}/output", OutputParams, {"output": JobOutput, "superseded": JobOutput})
 async def job_output(request: Request, params: OutputParams) -> Response:
     """Stream what a job emits, until it has ended. Last-Event-ID resumes the stream, or gets 204 after its end."""
-    found = await _job(request)
+    handle = await _job(request)
     last_id = request.headers.get("Last-Event-ID")
     if last_id == "end":
         return Response(status_code=204, headers={"Cache-Control": "no-store"})
@@ -251,7 +256,7 @@ async def job_output(request: Request, params: OutputParams) -> Response:
         raise UsageError(f"Last-Event-ID must be the id of an event of this stream, not {last_id!r:.80}")
 
     async def events() -> Events:
-        async with contextlib.aclosing(found.stream(int(last_id or params.after))) as items:
+        async with contextlib.aclosing(handle.stream(int(last_id or params.after))) as items:
             async for item in items:
                 yield "superseded" if item.supersedes else "output", item
 
@@ -276,10 +281,13 @@ async def _encode_with_ids(events: Events) -> AsyncGenerator[bytes]:
 @operation("GET", "/v1/jobs/{function}/{id}/result", ResultParams, Any)
 async def job_result(request: Request, params: ResultParams) -> Response:
     """Wait for the result of a job. If you disconnect, or the timeout expires, the job continues."""
-    found = await _job(request)
+    handle = await _job(request)
     timeout_s = params.timeout_s or gateway_of(request).network.config.request_timeout_s
+    status = handle.found
+    # The timeout is for the job to end. It does not limit reading a result that already exists.
+    wait_s = None if status.has_ended else timeout_s
     try:
-        result = await while_connected(request, found.result_json(None if found.found.has_ended else timeout_s))
+        result = await while_connected(request, handle.result_json(wait_s))
     except RequestTimeout as error:
         raise RequestTimeout(f"{error} (retry, or wait longer with ?timeout_s=)") from None
     return _raw_json_response(request, result)
@@ -288,54 +296,58 @@ async def job_result(request: Request, params: ResultParams) -> Response:
 @operation("GET", "/v1/jobs/{function}/{id}/arguments", NoParams, Any)
 async def job_arguments(request: Request, _: NoParams) -> Response:
     """The arguments of a job; null once it is done."""
-    return _raw_json_response(request, await (await _job(request)).arguments_json() or b"null")
+    handle = await _job(request)
+    return _raw_json_response(request, await handle.arguments_json() or b"null")
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/attempts", NoParams, list[JobAttempt])
 async def job_attempts(request: Request, _: NoParams) -> Response:
     """The attempts of a job, the oldest first, with their errors, tracebacks and log records."""
-    return json_response(await (await _job(request)).attempts())
+    handle = await _job(request)
+    return json_response(await handle.attempts())
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/steps", NoParams, list[JobStep])
 async def job_steps(request: Request, _: NoParams) -> Response:
     """The last steps of a job, with their nodes and times."""
-    return json_response(await (await _job(request)).steps())
+    handle = await _job(request)
+    return json_response(await handle.steps())
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/children", NoParams, list[JobStatus])
 async def job_children(request: Request, _: NoParams) -> Response:
     """The jobs that a job has spawned, the oldest first."""
-    return json_response(await (await _job(request)).children())
+    handle = await _job(request)
+    return json_response(await handle.children())
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/answer", AnswerParams, JobStatus, takes_json=True)
 async def answer_job(request: Request, params: AnswerParams) -> Response:
     """Answer the question of a job, with a JSON value that fits the schema in its status."""
-    found = await _job(request)
-    await found.answer_json(await read_body(request), params.question_id, early=params.early)
-    return json_response(await found.status())
+    handle = await _job(request)
+    await handle.answer_json(await read_body(request), params.question_id, early=params.early)
+    return json_response(await handle.status())
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/cancel", CancelParams, JobStatus)
 async def cancel_job(request: Request, params: CancelParams) -> Response:
     """Cancel a job. One that has ended stays as it is, which its state shows."""
-    found = await _job(request)
-    await found.cancel(children=params.children)
-    return json_response(await found.status())
+    handle = await _job(request)
+    await handle.cancel(children=params.children)
+    return json_response(await handle.status())
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/retry", NoParams, JobStatus)
 async def retry_job(request: Request, _: NoParams) -> Response:
     """Continue a failed, cancelled or blocked job from its recorded steps."""
-    found = await _job(request)
-    await found.retry()
-    return json_response(await found.status())
+    handle = await _job(request)
+    await handle.retry()
+    return json_response(await handle.status())
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/unblock", NoParams, JobStatus)
 async def unblock_job(request: Request, _: NoParams) -> Response:
     """Let a blocked job continue with the present code, which may repeat or skip an effect. This is for operators."""
-    found = await _job(request)
-    await found.unblock()
-    return json_response(await found.status())
+    handle = await _job(request)
+    await handle.unblock()
+    return json_response(await handle.status())

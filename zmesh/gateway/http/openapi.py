@@ -35,6 +35,7 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
     names: set[str] = set()
     for info in functions:
         name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
+        # Add a checksum if the name collides with another, or if the function's name has no letters or digits.
         if _folded(name) in names or name == "call":
             name += f"_{zlib.crc32(info.name.encode()):08x}"
         names.add(_folded(name))
@@ -54,13 +55,14 @@ def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict
     spawn = paths["/v1/jobs/{function}"]["post"]
     wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
 
-    def own(general: dict[str, Any], name: str) -> dict[str, Any]:
-        parameters = [each for each in general["parameters"] if each["name"] != "function"]
+    def specialized(general: dict[str, Any], name: str) -> dict[str, Any]:
+        """Copy a general operation for this function, whose name is now a fixed part of the path."""
+        parameters = [parameter for parameter in general["parameters"] if parameter["name"] != "function"]
         return general | {"operationId": name + suffix, "tags": ["functions"], "parameters": parameters}
 
     done = {"200": {"description": "the job's result", "content": {"application/json": {"schema": result}}}}
-    paths[path] = {"post": own(spawn, "spawn") | {"requestBody": call["requestBody"]}}
-    paths[f"{path}/{{id}}/result"] = {"get": own(wait, "result_of") | {"responses": wait["responses"] | done}}
+    paths[path] = {"post": specialized(spawn, "spawn") | {"requestBody": call["requestBody"]}}
+    paths[f"{path}/{{id}}/result"] = {"get": specialized(wait, "result_of") | {"responses": wait["responses"] | done}}
 
 
 def _folded(name: str) -> str:
@@ -69,6 +71,7 @@ def _folded(name: str) -> str:
 
 
 def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object) -> dict[str, object]:
+    """Describe the call of one function. ``name`` is the operation's id, and ``problem`` the content of any error."""
     summary, _, more = info.description.partition("\n\n")
     title = "".join(word[:1].upper() + word[1:] for word in name.split("_")[1:])
     arguments = schemas.of({**info.arguments, "title": f"{title}Arguments"})
@@ -132,6 +135,7 @@ class _Schemas:
         return self._as_reference(self._with_parts_rewritten(given, references))
 
     def _with_parts_rewritten(self, given: object, references: dict[str, str]) -> dict[str, Any]:
+        """Copy a schema, and rewrite its subschemas. ``references`` maps each old ``$ref`` to its new target."""
         if not isinstance(given, dict):
             return {}
         schema = {key: value for key, value in given.items() if not key.startswith("$") and key != "discriminator"}
@@ -154,6 +158,7 @@ class _Schemas:
         title = _identifier(str(schema.pop("title", "")))
         if not title or not ("properties" in schema or "enum" in schema):
             return schema
+        # A default belongs to the field, and not to its type, so it stays beside the reference.
         siblings: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
         identity = f"{title} {sorted(schema.items())!r}"
         name = self._names.get(identity)

@@ -6,7 +6,6 @@ which both the routes and the OpenAPI document are built.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -44,10 +43,11 @@ def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
             if name not in schemas:
                 advice = nearest(name, schemas) if schemas else " here"
                 raise UsageError(f"unknown parameter {name!r:.80}{advice}") from None
-            with contextlib.suppress(msgspec.ValidationError):
+            try:
                 msgspec.convert({name: value}, kind, strict=False)
-                continue
-            raise UsageError(f"{name} must be {_valid_values(schemas[name], components)}, not {value!r:.80}") from None
+            except msgspec.ValidationError:
+                valid = _valid_values(schemas[name], components)
+                raise UsageError(f"{name} must be {valid}, not {value!r:.80}") from None
         raise
 
 
@@ -62,12 +62,9 @@ def _valid_values(schema: Mapping[str, Any], components: Mapping[str, Any]) -> s
         return f"one of {', '.join(schema['enum'])}"
     words = {"number": "a number", "integer": "a whole number", "boolean": "true or false"}
     limits = {"exclusiveMinimum": "above", "minimum": "from", "maximum": "to"}
-    return " ".join(
-        [
-            words.get(schema["type"], "a string"),
-            *(f"{word} {schema[limit]:g}" for limit, word in limits.items() if limit in schema),
-        ]
-    )
+    type_name = words.get(schema["type"], "a string")
+    bounds = [f"{word} {schema[limit]:g}" for limit, word in limits.items() if limit in schema]
+    return " ".join([type_name, *bounds])
 
 
 class Payload(msgspec.Struct, frozen=True):
@@ -129,16 +126,23 @@ _COMPONENTS: Final = "#/components/schemas/{name}"
 def openapi_document(operations: Iterable[Operation]) -> dict[str, Any]:
     """Describe the operations in OpenAPI 3.1."""
     operations = list(operations)
-    types = dict.fromkeys([Problem, *(each.params for each in operations)])
-    for each in operations:
-        types |= dict.fromkeys(each.answer.values() if isinstance(each.answer, Mapping) else [each.answer])
+
+    # Generate the schemas of all types together, so that they share their components.
+    types = dict.fromkeys([Problem, *(route.params for route in operations)])
+    for route in operations:
+        answer_types = route.answer.values() if isinstance(route.answer, Mapping) else [route.answer]
+        types |= dict.fromkeys(answer_types)
     schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_COMPONENTS)
     _loosen_tuples([schemas, components])
     schema_of = dict(zip(types, schemas, strict=True))
+
     paths: dict[str, dict[str, object]] = {}
-    for each in operations:
-        path = re.sub(r"\{(\w+):path\}", r"{\1}", each.path)
-        paths.setdefault(path, {})[each.method.lower()] = _describe_operation(each, path, schema_of, components)
+    for route in operations:
+        # Starlette's ``{key:path}`` is ``{key}`` in OpenAPI.
+        path = re.sub(r"\{(\w+):path\}", r"{\1}", route.path)
+        methods = paths.setdefault(path, {})
+        methods[route.method.lower()] = _describe_operation(route, path, schema_of, components)
+
     for kind in types:
         if isinstance(kind, type) and issubclass(kind, QueryParams | Payload):
             # These classes are already described within the operations.
@@ -164,11 +168,11 @@ def _loosen_tuples(part: object) -> None:
 
 
 def _describe_operation(
-    each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]
+    route: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]
 ) -> object:
-    text = inspect.getdoc(each.handler) or ""
+    text = inspect.getdoc(route.handler) or ""
     summary, _, more = text.partition("\n\n")
-    params = components[each.params.__name__]
+    params = components[route.params.__name__]
     parameters: list[object] = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"\{(\w+)\}", path)
@@ -178,22 +182,22 @@ def _describe_operation(
         description = schema.pop("description", "")
         parameters.append({"name": name, "in": "query", "description": description, "schema": schema})
     answers = {
-        str(each.status): {"description": "done", "content": _content(each.answer, schema_of)},
+        str(route.status): {"description": "done", "content": _content(route.answer, schema_of)},
         "default": {
             "description": "it failed",
             "content": {"application/json": {"schema": schema_of[Problem]}},
         },
     }
     described = {
-        "operationId": each.handler.__name__,
+        "operationId": route.handler.__name__,
         "summary": " ".join(summary.split()),
         "description": " ".join(more.split()),
         "parameters": parameters,
         "responses": answers,
     }
-    if each.takes_json:
+    if route.takes_json:
         return described | {"requestBody": {"required": True, "content": {"application/json": {"schema": {}}}}}
-    if each.has_body:
+    if route.has_body:
         return described | {"requestBody": {"content": _BYTES}}
     return described
 

@@ -268,6 +268,8 @@ async def request(request: Request, params: RequestParams) -> Response:
     # Wait for a worker that is being reloaded, because the form of the response depends on what it serves.
     await node_of(network).initial_sync.wait_for_reload(to, timeout_s)
     payload = for_request(network, to, payload)
+
+    # A function's stream or progress needs a streamed response. ``name`` is None if the agent is not a function.
     name = function_at(network, to)
     if name is not None and is_json(payload):
         wants_events = EVENTS in request.headers.get("accept", "")
@@ -277,17 +279,21 @@ async def request(request: Request, params: RequestParams) -> Response:
                 if wants_events:
                     return await event_stream(request, events)
                 return await json_lines_stream(request, events)
+
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
     if name is None:
         options["encoding"] = _encoding_of(request, payload)
     with suggesting_names(caller, to, timeout_s):
         reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
+
+    # A function replies in the encoding of its arguments. Any other agent declares the encoding of its reply.
     headers = {"Zmesh-Agent": str(reply.from_agent)}
     if name is not None:
         headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
     elif reply.encoding is Encoding.JSON:
         headers["Content-Type"] = "application/json"
     elif reply.encoding is Encoding.PACKED:
+        # A client that has not sent MessagePack gets JSON, if the value can be converted.
         if options["encoding"] is not Encoding.PACKED:
             with contextlib.suppress(Mismatch):
                 return payload_response(request, json_of(reply), headers | {"Content-Type": "application/json"})
@@ -298,7 +304,7 @@ async def request(request: Request, params: RequestParams) -> Response:
 async def _call(
     request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, params: RequestParams
 ) -> Events:
-    """A function's call as events. Without ``timeout_s`` it lasts as long as the function shows signs of work."""
+    """Call a function, and yield its progress and results as events. Without ``timeout_s``, an idle timeout applies."""
     idle_s = None if params.timeout_s else gateway_of(request).network.config.request_timeout_s
     call = partial(
         call_function,
@@ -454,8 +460,12 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
         return feed.buffer.add(message, waits=params.newest and message.group is not None)
 
     options = SubscribeOptions(group, params.queue, params.newest, params.last_values, params.durable, last=params.last)
-    async with feed.subscribed(options, add, {"kind": "gateway"}, None if params.queue is None else 1):
-        if hint := mqtt_hint(group):
+    # A member of a queue group takes one message at a time, and leaves the others to the rest of its group.
+    concurrency = None if params.queue is None else 1
+    async with feed.subscribed(options, add, {"kind": "gateway"}, concurrency):
+        hint = mqtt_hint(group)
+        if hint:
+            # An event without a name is sent as a comment.
             yield "", f" {hint}"
         while True:
             entry = await feed.buffer.take()
@@ -572,7 +582,7 @@ async def value(request: Request, params: StrongParams) -> Response:
     return json_response(for_json(found))
 
 
-def _condition(request: Request, params: StrongParams) -> int | None:
+def _expected_revision(request: Request, params: StrongParams) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
     unwanted = request.headers.get("if-none-match")
     wanted = request.headers.get("if-match")
@@ -602,7 +612,7 @@ async def put(request: Request, params: PutParams) -> Response:
     store = _state_of(request)
     store.check_write(key)
     payload = await read_body(request)
-    revision = _condition(request, params)
+    revision = _expected_revision(request, params)
     if params.strong:
         written = await store.put_strong(key, payload, ttl_s=params.ttl_s, revision=revision)
     else:
@@ -615,7 +625,7 @@ async def delete(request: Request, params: StrongParams) -> Response:
     """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
     key = request.path_params["key"]
     store = _state_of(request)
-    revision = _condition(request, params)
+    revision = _expected_revision(request, params)
     if params.strong:
         was_there = await store.delete_strong(key, revision=revision)
     else:
@@ -657,7 +667,8 @@ async def openapi(request: Request) -> Response:
     gateway = gateway_of(request)
     described = {**openapi_document(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
     described["info"]["description"] = "Request this document with a valid token to include the mesh's functions."
-    if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
+    _, _, token = request.headers.get("authorization", "").partition(" ")
+    if token.strip() and gateway.network.is_joined:
         with contextlib.suppress(Unauthenticated):
             caller = authenticate(request)
             gateway.load.count(caller.name)

@@ -97,12 +97,14 @@ async def event_stream(
     source = _Source(events)
     try:
         await asyncio.wait({source.next_event}, timeout=FIRST_EVENT_S)
+        # If the generator has already failed, ``result`` raises its error. An empty stream is no error.
         if source.next_event.done() and not isinstance(source.next_event.exception(), StopAsyncIteration):
             source.next_event.result()
     except BaseException:
         await source.end()
         raise
-    return EventResponse((encode or _encode_events)(_authorized_events(request, source)), source.end)
+    encode = encode or _encode_events
+    return EventResponse(encode(_authorized_events(request, source)), source.end)
 
 
 def is_event_source(scope: Scope) -> bool:
@@ -168,9 +170,10 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
             source.next_event.cancel()
             refused.set_result(None)
 
-    stop = caller.listen(end_if_refused)
+    stop_listening = caller.listen(end_if_refused)
     try:
         end_if_refused()
+        # Begin with a comment, so that the client sees at once that the stream is open.
         yield "", " zmesh"
         # A HEAD response has no content, so it must end at once, or it would block the connection.
         while request.method != "HEAD":
@@ -183,6 +186,7 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
             if gateway.closing in done:
                 break
             if not done:
+                # Nothing has happened, so send an empty comment as a keep-alive.
                 yield "", ""
                 continue
             try:
@@ -191,13 +195,14 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
                 yield "end", {}
                 break
             yield name, data
+            # A right may have been lost during the yield. The next round then raises the refusal.
             if authorized.refusal is None:
                 source.advance()
     except NetworkError as error:
         caller.record_refusal(error)
         yield "error", problem_of(error)
     finally:
-        stop()
+        stop_listening()
     # Release the source before the caller sees the end of the response.
     await source.end()
 

@@ -132,20 +132,25 @@ class AssistantInbox:
 
     def __init__(self) -> None:
         numbers = message_numbers()
-        self._first = next(numbers) + 1
+        self._first_number = next(numbers) + 1
         self.buffer = EventBuffer(Overflow.DROP_OLDEST, numbers)
         self._entries = self.buffer.entries
-        self._count = 0  # This counts all messages so far.
-        self._wakeup = asyncio.Event()  # Setting this wakes the latest ``read``.
-        self._reader: Message | None = None  # The latest ``read`` was called with this request.
-        self._read_last: list[BufferedMessage] = []
-        self._is_in_doubt = False  # If this is true, ``_read_last`` may not have reached the assistant.
+        # This counts all messages so far. They have consecutive numbers.
+        self._count = 0
+        # Each ``read`` installs an event of its own here, and its request. An earlier ``read`` notices by that event
+        # that it has been superseded.
+        self._wakeup = asyncio.Event()
+        self._reader: Message | None = None
+        # The messages that the latest ``read`` has returned, and whether its answer may not have arrived.
+        self._last_batch: list[BufferedMessage] = []
+        self._may_have_lost_batch = False
 
     def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
         if message.to_agent is not None and not message.is_durable:
             direct = (entry.message for entry in self._entries.values() if entry.outcome is not None)
-            held = [len(each.payload) for each in direct if not each.is_durable]
+            held = [len(waiting.payload) for waiting in direct if not waiting.is_durable]
+            # An empty inbox accepts a message of any size.
             if held and (len(held) >= MAX_HELD or sum(held) + len(message.payload) > MAX_HELD_BYTES):
                 raise InboxFull(
                     f"this assistant has reached its limit of {len(held)} unread messages: send later, or send a "
@@ -159,7 +164,7 @@ class AssistantInbox:
         """Drop the messages of groups that the assistant may not hear any more."""
         for entry in [entry for entry in self._entries.values() if not may_receive(entry.message.group)]:
             self.buffer.end(entry, error=GroupPaused(entry.message.group))
-        self._read_last = [entry for entry in self._read_last if may_receive(entry.message.group)]
+        self._last_batch = [entry for entry in self._last_batch if may_receive(entry.message.group)]
 
     async def read(
         self, call: ToolRequest, wait_s: float, seen: int | None
@@ -168,30 +173,38 @@ class AssistantInbox:
 
         ``seen`` is the last number that the assistant has received; None means all that were returned to it.
         """
-        repeated = self._read_last if self._is_in_doubt and seen is None else []
+        repeated = self._last_batch if self._may_have_lost_batch and seen is None else []
+        # Acknowledge the messages that the assistant has received, and mark those after ``seen`` as unread again.
         for entry in list(self._entries.values()):
             if seen is not None and entry.number > seen:
                 entry.is_read = False
             elif entry.is_read and not _wants_answer(entry):
                 self.buffer.end(entry)
+
+        # Supersede an earlier ``read`` that is still waiting. It wakes up, and returns nothing.
         self._wakeup.set()
         wakeup = asyncio.Event()
         self._wakeup = wakeup
         self._reader = call.message
-        self._read_last = repeated
+        self._last_batch = repeated
+
+        # Repeated messages must be returned quickly, or this answer would count as late too.
+        timeout_s = min(wait_s, CLIENT_TIMEOUT_S / 2) if repeated else wait_s
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(wait_s, CLIENT_TIMEOUT_S / 2) if repeated else wait_s):
+            async with asyncio.timeout(timeout_s):
                 while wakeup is self._wakeup and not self._unread():
                     await wakeup.wait()
                     wakeup.clear()
-        if wakeup is not self._wakeup:
+        is_superseded = wakeup is not self._wakeup
+        if is_superseded:
             return [], []
+
         new = self._unread()[:MAX_MESSAGES]
         for entry in new:
             entry.is_read = True
-        repeated = self._read_last  # This lacks the messages that ``retain`` has dropped meanwhile.
-        self._read_last = [*repeated[-MAX_REPEATED:], *new]
-        self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
+        repeated = self._last_batch  # This lacks the messages that ``retain`` has dropped meanwhile.
+        self._last_batch = [*repeated[-MAX_REPEATED:], *new]
+        self._may_have_lost_batch = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
         return new, repeated
 
     def _unread(self) -> list[BufferedMessage]:
@@ -200,14 +213,15 @@ class AssistantInbox:
     def redeliver(self, request: Message) -> None:
         """Return the messages of this request again, if it was the latest ``read``: its answer has not arrived."""
         if request is self._reader:
-            for entry in self._read_last:
+            # Messages that are still in the buffer become unread. The others stay in the batch, to be repeated.
+            for entry in self._last_batch:
                 entry.is_read = entry.number not in self._entries
-            self._read_last = [entry for entry in self._read_last if entry.is_read]
-            self._is_in_doubt = True
+            self._last_batch = [entry for entry in self._last_batch if entry.is_read]
+            self._may_have_lost_batch = True
 
     def answer(self, number: int, text: str) -> None:
         """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
-        if not self._first <= number < self._first + self._count:
+        if not self._first_number <= number < self._first_number + self._count:
             raise UsageError(
                 f"there is no message {number}: the number is wrong, or is from before a restart, which cancels all "
                 "requests. Call 'read' to get the pending messages"
@@ -220,8 +234,8 @@ class AssistantInbox:
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
         self.buffer.end(entry, encoded_answer(text.encode(), encoding_of(text.encode())))
-        if entry in self._read_last:  # The assistant has therefore received the last messages.
-            self._is_in_doubt = False
+        if entry in self._last_batch:  # The assistant has therefore received the last messages.
+            self._may_have_lost_batch = False
 
     @property
     def unread(self) -> int:
@@ -287,28 +301,34 @@ class Assistant:
     """
 
     def __init__(self, name: str, *, has_builtin_tools: bool = True) -> None:
-        """``name`` is the capability by which others find it, if it has the built-in tools to read their messages."""
+        """Other agents find the assistant by the capability ``name``. Without built-in tools, it takes no messages."""
         self.has_builtin_tools = has_builtin_tools
         self._tools = list(TOOLS) if has_builtin_tools else ["job"]
         self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
-        self._renamed: dict[str, str] = {}  # In the last list, the tools of these functions had other names.
-        self._reported: set[str] = set()  # These patterns have matched no function.
+        # This maps a tool's name to its function's name, where the two differed in the last list of tools.
+        self._renamed: dict[str, str] = {}
+        # These patterns have already been logged as matching no function.
+        self._unmatched_patterns: set[str] = set()
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
+        # ``register`` resolves this future, and ``fail`` gives it an error, which ``result()`` raises in each tool.
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
     async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
         """The tools, in the format of ``tools/list``. Functions that are tools replace ``describe`` and ``call``."""
-        own = [_described(name, *TOOLS[name]) for name in TOOLS if not functions or name not in ("describe", "call")]
+        own = [
+            _tool_description(name, *TOOLS[name]) for name in TOOLS if not functions or name not in ("describe", "call")
+        ]
         if not functions:
             return own
         await self.wait_until_registered()
-        found = {} if self._agent.exception() else await self._function_tools(functions)  # Each tool reports an error.
+        # If joining has failed, the built-in tools are still listed, and each of them reports the error when called.
+        found = {} if self._agent.exception() else await self._function_tools(functions)
         if not self.has_builtin_tools:
-            # There is no tool that could report a failure to join the mesh.
+            # Raise a failure to join here, because there is no tool that could report it.
             self._agent.result()
-            own = [_described("job", *TOOLS["job"])] if any(info.durable for info in found.values()) else []
+            own = [_tool_description("job", *TOOLS["job"])] if any(info.durable for info in found.values()) else []
         return [*itertools.starmap(described_tool, found.items()), *own]
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
@@ -323,10 +343,10 @@ class Assistant:
         """Log each pattern once that selects no function. Requests still succeed, since a worker may start later."""
         for pattern in patterns:
             # A client over HTTP chooses the patterns of each request, so their number is limited.
-            if pattern in self._reported or len(self._reported) >= MAX_PATTERNS:
+            if pattern in self._unmatched_patterns or len(self._unmatched_patterns) >= MAX_PATTERNS:
                 continue
             if not any(matches(name, pattern) for name in names):
-                self._reported.add(pattern)
+                self._unmatched_patterns.add(pattern)
                 # By default, 'zmesh mcp' prints only errors.
                 logging.getLogger("zmesh.mcp").error(
                     "%s gets no tool for %.200r, because no running worker serves a matching function "
@@ -337,7 +357,7 @@ class Assistant:
                 )
 
     async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
-        """The tool that a call names. Only if that is not found, all tools."""
+        """Look up the function that a call names. If it is not found directly, fetch all functions that are tools."""
         from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
 
         name = self._renamed.get(call.name, call.name)
@@ -354,7 +374,7 @@ class Assistant:
         if call.name not in self._tools:
             return await self._run_function(call)
         _, run = TOOLS[call.name]
-        arguments = _checked(call.name, run, call.arguments)
+        arguments = _checked_arguments(call.name, run, call.arguments)
         async with self._authorized(call):
             result = await run(self, **arguments)
         if isinstance(result, ToolResult):
@@ -372,15 +392,19 @@ class Assistant:
         if call.functions:
             async with self._authorized(call):
                 found = await self._tools_for(call)
-                if (info := found.get(call.name)) is not None:
+                info = found.get(call.name)
+                if info is not None:
                     self._rights.check("ask", info.name)
                     if info.durable:
                         return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
                     result = await result_of(self._rights, self._agent.result(), info, call.arguments, call, MAX_WAIT_S)
                     content = structured(info, result)
                     return self._with_notices(ToolResult([as_text(content)], content))
-        offers_own = self.has_builtin_tools or any(info.durable for info in found.values())
-        known = ", ".join([*list(found)[:MAX_LISTED], *(self._tools if offers_own else [])]) or "none"
+
+        names = list(found)[:MAX_LISTED]
+        if self.has_builtin_tools or any(info.durable for info in found.values()):
+            names += self._tools
+        known = ", ".join(names) or "none"
         raise RpcError(INVALID_PARAMS, f"unknown tool {call.name!r:.80}; available: {known}")
 
     def _with_notices(self, result: ToolResult) -> ToolResult:
@@ -395,6 +419,7 @@ class Assistant:
 
     @contextlib.asynccontextmanager
     async def _authorized(self, call: ToolRequest) -> AsyncIterator[None]:
+        """Wait until the mesh is joined, and run the block with the assistant's rights and in the call's trace."""
         if not self._agent.done():
             call.progress(0.0, "joining the mesh")
         await self.wait_until_registered()
@@ -430,13 +455,16 @@ class Assistant:
         if rights.name:
             metadata["token"] = rights.name
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
-        agent = await network.register_agent(agent_id, capabilities, self._take, metadata, overflow=Overflow.FAIL)
+        agent = await network.register_agent(
+            agent_id, capabilities, self._handle_message, metadata, overflow=Overflow.FAIL
+        )
         subscriptions = ClientSubscriptions(
             rights, agent, self.tasks, lambda _: self.inbox.retain(self._subscriptions.may_receive)
         )
         self._registered = rights, subscriptions
         if capabilities:
-            rights.decide(OFFER, self._name)  # A policy that is only observed counts this offer.
+            # Unlike ``may``, ``decide`` lets the dry run of a policy count this offer.
+            rights.decide(OFFER, self._name)
         elif self.has_builtin_tools:
             subscriptions.offer_when_allowed(self._name)
         agent.on_missed(lambda missed: self.inbox.buffer.miss(missed.count))
@@ -445,7 +473,7 @@ class Assistant:
         self._agent.set_result(agent)
         return agent
 
-    def _take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+    def _handle_message(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         if not self.has_builtin_tools:
             if message.to_agent is not None:
                 raise HandledElsewhere("this assistant only calls functions, and reads no messages")
@@ -521,13 +549,16 @@ class Assistant:
         network, own = self._network_and_agent
         await network.wait_for_news()
         nodes = {node.node_id: node for node in network.registry.nodes()}
-        return [
-            {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
-            | describe_agent(agent)
-            | ({"you": True} if agent.agent_id == own.agent_id and agent.node_id == network.node_id else {})
-            for agent in network.registry.agents()
-            if nodes[agent.node_id].status is NodeStatus.ACTIVE and not is_hidden(self._rights, agent)
-        ]
+        listed = []
+        for agent in network.registry.agents():
+            if nodes[agent.node_id].status is not NodeStatus.ACTIVE or is_hidden(self._rights, agent):
+                continue
+            fields: dict[str, object] = {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
+            fields |= describe_agent(agent)
+            if agent.agent_id == own.agent_id and agent.node_id == network.node_id:
+                fields["you"] = True
+            listed.append(fields)
+        return listed
 
     @tool
     async def describe(self, name: str = "") -> object:
@@ -677,7 +708,7 @@ def _parameters(run: ToolMethod) -> dict[str, inspect.Parameter]:
     return {name: each for name, each in inspect.signature(run).parameters.items() if name != "self"}
 
 
-def _described(name: str, text: str, run: ToolMethod) -> dict[str, object]:
+def _tool_description(name: str, text: str, run: ToolMethod) -> dict[str, object]:
     parameters = _parameters(run)
     properties = {}
     for parameter in parameters.values():
@@ -691,7 +722,7 @@ def _described(name: str, text: str, run: ToolMethod) -> dict[str, object]:
     return {"name": name, "description": text, "inputSchema": schema}
 
 
-def _checked(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
+def _checked_arguments(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
     """Validate and convert a tool's arguments. Raises ``UsageError`` for missing and unknown ones.
 
     Assistants also write numbers as strings, ids as numbers, objects as JSON in a string, and null for omitted

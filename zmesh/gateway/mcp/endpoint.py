@@ -134,6 +134,7 @@ class PendingResponses:
                 async with asyncio.timeout(KEEPALIVE_S):
                     outgoing = await self._outgoing.get()
             except TimeoutError:
+                # This comment keeps the connection alive.
                 yield b":\n\n"
                 continue
             if outgoing is None:
@@ -151,7 +152,8 @@ class PendingResponses:
         caller.check_valid()
         self._are_responses_sent = True
         outgoing = [self._outgoing.get_nowait() for _ in range(self._outgoing.qsize())]
-        return [each for each in outgoing if each is not None and "method" not in each]
+        # Only notifications have a method.
+        return [message for message in outgoing if message is not None and "method" not in message]
 
     async def close(self) -> None:
         """Cancel the running requests. Messages that were read, but have not reached the assistant, are redelivered."""
@@ -183,6 +185,7 @@ async def receive(request: Request) -> Response:
         except RpcError as error:
             status = 404 if error.error["code"] == UNKNOWN_METHOD else 400
             return json_response(error.response(received.requests[0]["id"]), status)
+
     caller = caller_of(request)
     assistants = _assistants_of(request)
     session = request.headers.get(SESSION, "")
@@ -190,17 +193,20 @@ async def receive(request: Request) -> Response:
         assistants.cancel((caller.name, session, cancelled_id))
     if not received.requests:
         return json_response(received.errors, 400) if received.errors else Response(status_code=202)
+
     # Each request of a batch counts against the rate limit. The first one is already counted.
     for _ in received.requests[1:]:
         gateway_of(request).load.count(caller.name)
     functions = _functions_of(request)
-    pending = PendingResponses(
-        await assistants.of(caller, request.query_params.getlist("group")), received, version, functions
-    )
+    assistant = await assistants.of(caller, request.query_params.getlist("group"))
+    pending = PendingResponses(assistant, received, version, functions)
     for message, task in zip(received.requests, pending.tasks, strict=True):
         assistants.track((caller.name, session, message["id"]), task)
+
     methods = [message["method"] for message in received.requests]
-    if functions and version == CURRENT and LISTEN in methods:
+    listens_for_changes = version == CURRENT and LISTEN in methods
+    if functions and listens_for_changes:
+        # This request stays open, so it must not keep the gateway from closing.
         _cancel_when_closing(gateway_of(request), pending.tasks[0])
         return EventResponse(pending.events(), pending.close)
     return await _respond(request, pending, methods, version, is_batch=received.is_batch)
@@ -209,6 +215,7 @@ async def receive(request: Request) -> Response:
 async def _respond(
     request: Request, pending: PendingResponses, methods: list[str], version: str, *, is_batch: bool
 ) -> Response:
+    """Answer with events if a tool is called and the client accepts them, and otherwise with one JSON body."""
     if "tools/call" in methods and EVENTS in request.headers.get("accept", ""):
         return EventResponse(pending.events(), pending.close)
     try:

@@ -63,7 +63,10 @@ def as_tools(
 
 def matches(name: str, pattern: str) -> bool:
     """Whether a pattern selects a function. As in a policy, it may end with ``>`` in place of ``*``."""
-    return name == pattern or fnmatchcase(name, f"{pattern[:-1]}*" if pattern.endswith(">") else pattern)
+    if name == pattern:
+        return True
+    glob = f"{pattern[:-1]}*" if pattern.endswith(">") else pattern
+    return fnmatchcase(name, glob)
 
 
 def _tool_name(name: str, taken: Collection[str]) -> str:
@@ -75,7 +78,8 @@ def _tool_name(name: str, taken: Collection[str]) -> str:
     allowed = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
     if allowed == name and len(name) <= MAX_NAME_CHARS and name not in taken:
         return name
-    return f"{allowed[: MAX_NAME_CHARS - 9]}_{zlib.crc32(name.encode()):08x}"
+    suffix = f"_{zlib.crc32(name.encode()):08x}"
+    return allowed[: MAX_NAME_CHARS - len(suffix)] + suffix
 
 
 def _is_wrapped(info: FunctionInfo) -> bool:

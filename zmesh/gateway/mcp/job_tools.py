@@ -119,6 +119,7 @@ class AssistantJobs:
         if cancel and answer is not None:
             raise UsageError("'answer' and 'cancel' cannot be combined: either answer a job or cancel it")
         job = await self._jobs.job(job_id)
+        # This is the id of the question that this call answers, if any.
         answered = ""
         if cancel:
             await job.cancel()
@@ -126,12 +127,15 @@ class AssistantJobs:
             answered = question_id or job.found.question_id
             await _answer(job, _value_of(answer, job.found.schema), answered)
         status = await job.status() if cancel or answer is not None else job.found
+
+        # Wait until the job ends, asks a new question, or becomes blocked.
         was_blocked = status.state == "blocked"
         if not _needs_client(status, answered) and wait_s:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s), contextlib.aclosing(job.watch()) as statuses:
                     async for status in statuses:
-                        if _needs_client(status, answered) or (status.state == "blocked" and not was_blocked):
+                        is_newly_blocked = status.state == "blocked" and not was_blocked
+                        if _needs_client(status, answered) or is_newly_blocked:
                             break
         return await _tool_fields(job, status, answered)
 
@@ -259,8 +263,8 @@ async def _result_of(job: ClientJob) -> ToolResult:
 
 def _request_key(status: JobStatus) -> str:
     """The key of the open question. Clients answer each key once, so a question that is asked again gets a new one."""
-    # Workers of earlier versions do not number their questions. The length of the complaint about the last answer is
-    # used instead.
+    # Workers of earlier versions do not number their questions. For those, the length of ``complaint``, the error about
+    # the last answer, serves as a number that changes when an answer is rejected.
     number = status.question_number or len(status.complaint)
     return f"{status.question_id}.{number}"
 
@@ -334,10 +338,15 @@ def _field(schema: object) -> Json | None:
     choices = [each for each in alternatives(schema) if each.get("type") != "null"]
     if len(choices) != 1:
         return None
-    notes = {key: value for key, value in schema.items() if key != "type"} if isinstance(schema, dict) else {}
-    field = {key: value for key, value in (choices[0] | notes).items() if key in _FORM_KEYS}
-    if "const" in choices[0]:
-        field["enum"] = [choices[0]["const"]]
+    (choice,) = choices
+
+    # For an optional value, the title, description and default are on the union, and not on its member.
+    outer = {key: value for key, value in schema.items() if key != "type"} if isinstance(schema, dict) else {}
+    field = {key: value for key, value in (choice | outer).items() if key in _FORM_KEYS}
+    if "const" in choice:
+        field["enum"] = [choice["const"]]
+
+    # A form can only offer a choice among strings.
     names = field.get("enum", [])
     if not (isinstance(names, list) and all(isinstance(name, str) for name in names)):
         return None

@@ -195,9 +195,12 @@ def _parse_into(received: ParsedMessages, raw: Raw) -> None:
         params = {name: value if name in _RAW_PARAMS else decoded(value) for name, value in members.items()}
     except msgspec.DecodeError as error:
         raise RpcError(NOT_JSON, str(error), request=request) from None
+
+    # A request has a method and an id, a notification has only a method, and a response has no method.
     method = envelope.get("method")
     if not isinstance(method, str):
-        if "result" not in message and "error" not in message:
+        is_response = "result" in message or "error" in message
+        if not is_response:
             raise RpcError(
                 INVALID_REQUEST, "a JSON-RPC request must have a method, which must be a string", request=request
             )
@@ -247,12 +250,16 @@ def check(message: Message, version: str = "") -> bool:
         raise RpcError(UNSUPPORTED_VERSION, f"this server supports {CURRENT}, not {requested!r:.80}", versions)
     if requested != CURRENT:
         return False
+
+    # The remaining rules apply only to the current version.
     if method in ("initialize", "ping"):
         raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
-    if version in ("", CURRENT) and not (VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)):
+    has_required_meta = VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)
+    if version in ("", CURRENT) and not has_required_meta:
         raise RpcError(INVALID_PARAMS, f"a {CURRENT} request must have {VERSION} and {CAPABILITIES} in its _meta")
-    is_for_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
-    if (is_for_tasks or method in TASK_METHODS) and not _has_tasks(message):
+    listens_to_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
+    needs_tasks = listens_to_tasks or method in TASK_METHODS
+    if needs_tasks and not _has_tasks(message):
         text = f"{method} needs the extension {TASKS} in the client's capabilities: declare it, or use the tool 'job'"
         raise RpcError(MISSING_CAPABILITY, text, {"requiredCapabilities": {"extensions": {TASKS: {}}}})
     return True
@@ -280,9 +287,8 @@ async def respond(
         if is_cancelled():
             raise
         toolbox.tasks.failed("a request of an assistant", error)
-        return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: see the server's log for details").response(
-            message["id"]
-        )
+        text = f"{type(error).__name__}: see the server's log for details"
+        return RpcError(INTERNAL_ERROR, text).response(message["id"])
     if is_current:
         result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: SERVER_INFO}}
     return {"jsonrpc": "2.0", "id": message["id"], "result": result}
@@ -317,7 +323,9 @@ async def _result(
     if method == "tools/call":
         return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
     if method in TASK_METHODS and is_current:
-        call = ToolRequest(method, EMPTY_OBJECT, message, lambda *_: None, _trace_headers(message), -inf)
+        call = ToolRequest(
+            method, EMPTY_OBJECT, message, progress=lambda *_: None, trace_headers=_trace_headers(message), began=-inf
+        )
         return await toolbox.serve_task(call)
     if method == LISTEN and is_current and functions:
         return await _listen(toolbox, message, notify, functions)

@@ -70,7 +70,8 @@ async def register_agent(
 
 def mark_unreachable(agent: Agent, *, is_unreachable: bool) -> None:
     """Tell callers whether to prefer the other agents with the same capability."""
-    if is_unreachable != (UNREACHABLE_KEY in agent.metadata):
+    is_marked = UNREACHABLE_KEY in agent.metadata
+    if is_marked != is_unreachable:
         with suppress(NetworkError):  # The client's own metadata may leave no room.
             if is_unreachable:
                 agent.metadata[UNREACHABLE_KEY] = "true"
@@ -133,6 +134,8 @@ async def send_message(
             durable=durable,
             encoding=encoding,
         )
+
+    # What remains is a broadcast, or a message with its own id or timestamp. Both need a complete ``AgentMessage``.
     if durable or isinstance(to, Capability):
         raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
     message = AgentMessage(

@@ -76,19 +76,32 @@ class ExternalFunction:
         self._invoke = invoke
         self._tasks = tasks
         self._uses_json = declared.encoding == "json"
-        self._description = _describe(name, declared)  # This checks the size, before the validators take their time.
+
+        # Describe the function first. That rejects oversized schemas before validators are built from them.
+        self._description = _describe(name, declared)
         self._arguments = SchemaValidator({"type": "object"} | declared.arguments, f"'arguments' of {name}")
         self._result = SchemaValidator(declared.result, f"'result' of {name}")
+
         node = node_of(rights.network)
         self._clock = node.plane.runtime.clock
         self._max_bytes = node.config.max_message_bytes
         self._slots = Slots(declared.concurrency or MAX_CONCURRENCY, self._clock)
+
         metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description), "token": rights.name}
         if declared.concurrency:
             metadata[CONCURRENCY_KEY] = str(declared.concurrency)
-        handlers = node.config.handler_concurrency + (declared.concurrency or 0)
+        # Calls that wait for a slot occupy a handler too, so the agent needs more handlers than slots.
+        max_handlers = node.config.handler_concurrency + (declared.concurrency or 0)
         handler: Any = self._handle
-        self.agent = node.agent_manager.register(None, [name], handler, metadata, None, 1, concurrency=handlers)
+        self.agent = node.agent_manager.register(
+            agent_id=None,
+            capabilities=[name],
+            handler=handler,
+            metadata=metadata,
+            health=None,
+            weight=1,
+            concurrency=max_handlers,
+        )
         node.agent_manager.slot_server.add(self.agent.agent_id, self._slots)
         self._history = node.plane.runtime.history.series(name, "calls")
         self._offer = ClientSubscriptions(rights, self.agent, tasks, on_pause)
@@ -112,10 +125,13 @@ class ExternalFunction:
         if message.to_agent is None:  # A broadcast is not a call.
             return None
         if message.payload == DESCRIBE:
+            # A request for the description needs no concurrency slot.
             self._slots.forgo(message)
             return self._description
         if message.is_stream:
             return self._results(message)
+
+        # The caller wants one reply, so the items of a stream are collected: as a MessagePack array, or as JSON lines.
         results = []
         size = 0
         async with aclosing(self._results(message)) as items:
@@ -134,6 +150,7 @@ class ExternalFunction:
         try:
             arguments = self._checked_arguments(message)
             await self._slots.enter(message)
+            # The function may have been paused or closed while the call waited for its slot.
             if not self.agent.capabilities:
                 self._slots.leave()
                 raise ExternalWorkerLost
@@ -146,6 +163,7 @@ class ExternalFunction:
             text = ""
             if isinstance(error, ClientError):
                 name, _, text = str(error).partition(": ")
+            # A declared error is a normal outcome, and is not counted as a failure.
             if name in self._declared.raises:
                 self._history.record(began)
                 raise ExpectedError(name, text) from None

@@ -77,20 +77,22 @@ async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
                 continue
             # None means that the rights have changed, so every function must be checked again.
             candidates = _functions_added(rights.network) if event is None else [event]
-            for each in candidates:
-                key = each.node.node_id, cast("AgentNode", each.agent).agent_id
-                if each.kind is kinds.AGENT_REMOVED or is_hidden(rights, each.agent):
+            for change in candidates:
+                key = change.node.node_id, cast("AgentNode", change.agent).agent_id
+                if change.kind is kinds.AGENT_REMOVED or is_hidden(rights, change.agent):
                     if key in shown:
                         shown.remove(key)
-                        yield msgspec.structs.replace(each, kind=kinds.AGENT_REMOVED)
+                        yield msgspec.structs.replace(change, kind=kinds.AGENT_REMOVED)
                 elif key not in shown:
                     shown.add(key)
-                    yield msgspec.structs.replace(each, kind=kinds.AGENT_ADDED)
+                    yield msgspec.structs.replace(change, kind=kinds.AGENT_ADDED)
                 elif event is not None:
-                    yield each
+                    # An agent that the client already knows has really changed.
+                    yield change
 
 
 def _functions_added(network: AgentNetwork) -> list[RegistryEvent]:
+    """Return a synthetic ``AGENT_ADDED`` event for each agent that serves a function."""
     nodes = {node.node_id: node for node in network.registry.nodes()}
     served = [agent for agent in network.registry.agents() if _served_by(agent) is not None]
     added = zmesh.RegistryEventKind.AGENT_ADDED
@@ -149,10 +151,14 @@ def _is_well_formed(info: FunctionInfo) -> bool:
 async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, ``UnknownFunction``."""
     rights.check(ASK, name)
-    for info in filter(_is_well_formed, await rights.network.functions(name)):
-        return info
+    for info in await rights.network.functions(name):
+        if _is_well_formed(info):
+            return info
+
+    # There is no description. If the function has a worker, either this node may not call it, or the worker is silent.
     if function_at(rights.network, Capability(name)) is not None and not denial_of(rights.network, name):
         if not may_node_ask(rights.network, name):
+            # This raises ``Refused`` with the policy's reason.
             rights.network.check_roles(None, zmesh.security.Act.ASK, name)
         raise UnknownFunction(f"cannot get the schema of {name!r}: no worker is responding")
     raise unknown_function(rights, name)
@@ -186,7 +192,7 @@ def _one_way_hint(rights: ClientRights) -> str:
 
 @contextlib.contextmanager
 def suggesting_names(rights: ClientRights, to: int | Capability, timeout_s: float | None = None) -> Iterator[None]:
-    """Apply ``with_suggestions`` to an ``UnknownAgent`` that the block raises, and ``name_function`` to a timeout."""
+    """Reword the block's errors for a client: suggest names for an unknown one, and name a function that timed out."""
     try:
         yield
     except RequestTimeout as error:
@@ -246,8 +252,11 @@ def suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str:
     known = {each.casefold(): each for each in sorted(names) if each != name and rights.may(ASK, each)}
     if close := difflib.get_close_matches(name[:200].casefold(), known, n=3):
         return f"; did you mean {' or '.join(repr(known[each]) for each in close)}?"
+    if not known:
+        return ""
+    first_names = list(known.values())[:MAX_NAMED]
     more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
-    return f"; you can call {', '.join(map(repr, list(known.values())[:MAX_NAMED]))}{more}" if known else ""
+    return f"; you can call {', '.join(map(repr, first_names))}{more}"
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------
@@ -356,6 +365,7 @@ async def with_progress(
                 next_value.cancel()
                 await asyncio.gather(next_value, return_exceptions=True)
                 raise
-            if (value := next_value.result()) is None:
+            value = next_value.result()
+            if value is None:
                 return
             yield value

@@ -22,6 +22,8 @@ from zmesh.security import Tokens
 
 # This many callers get an agent of their own. All others share one.
 MAX_SENDER_AGENTS: Final = 1000
+# The shared agent is stored under this name, which no token has.
+SHARED_SENDER: Final = ""
 # At this interval, the gateway closes the agents whose tokens are no longer valid.
 TOKEN_CHECK_S: Final = 10.0
 
@@ -50,7 +52,7 @@ class Gateway:
         self.sampler = MeshSampler(network)
         # Maps an agent's id to the number of WebSocket sessions that use the agent.
         self.session_counts: Counter[int] = Counter()
-        # This maps a token's name to its caller and sender agent. The shared agent has the name "".
+        # This maps a token's name to its caller and sender agent.
         self._senders: dict[str, tuple[Caller, Agent]] = {}
         self._registering = asyncio.Lock()
         # These agents are closed when their callers' tokens end. Each has a callback that runs first.
@@ -78,18 +80,20 @@ class Gateway:
         """The agent that sends for a caller. Receivers see the token's name in its metadata. Raises ``NotJoined``."""
         # The lock keeps simultaneous requests from each registering an agent.
         async with self._registering:
-            name = caller.name if caller.name in self._senders or len(self._senders) < MAX_SENDER_AGENTS else ""
+            has_own_agent = caller.name in self._senders or len(self._senders) < MAX_SENDER_AGENTS
+            name = caller.name if has_own_agent else SHARED_SENDER
             if name in self._senders:
                 owner, agent = self._senders[name]
-                if self.is_registered(agent) and (not name or owner.has_same_token(caller)):
+                # A new token with the name of an earlier one does not inherit its agent.
+                if self.is_registered(agent) and (name == SHARED_SENDER or owner.has_same_token(caller)):
                     return agent
             metadata = {"kind": "gateway"}
-            if name:
+            if name != SHARED_SENDER:
                 metadata["token"] = name
             agent = await self.network.register_agent(handler=_refuse, metadata=metadata)
             caller = caller.across_renewals()
             self._senders[name] = caller, agent
-        if name:
+        if name != SHARED_SENDER:
             self.close_when_token_ends(caller, agent)
         return agent
 
@@ -115,11 +119,14 @@ class Gateway:
             self.tasks.spawn(self._check(), "checking the tokens of agents")
 
     async def _check(self) -> None:
+        """Close the agents whose tokens have ended and that no session uses, and forget those that are gone."""
         for agent, (caller, _) in list(self._callers.items()):
-            if not self.is_registered(agent) or not (agent.agent_id in self.session_counts or caller.is_valid()):
-                closing = self.tasks.spawn(self._close(agent, *self._callers.pop(agent)))
-                self._closing_agents.add(closing)
-                closing.add_done_callback(self._closing_agents.discard)
+            has_sessions = agent.agent_id in self.session_counts
+            if self.is_registered(agent) and (has_sessions or caller.is_valid()):
+                continue
+            closing = self.tasks.spawn(self._close(agent, *self._callers.pop(agent)))
+            self._closing_agents.add(closing)
+            closing.add_done_callback(self._closing_agents.discard)
 
     async def _close(self, agent: Agent, caller: Caller, on_close: Callable[[], None]) -> None:
         on_close()

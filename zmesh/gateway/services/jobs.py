@@ -65,6 +65,9 @@ class ClientJobs:
 
     Each job is stored with an owner, which is derived from the token that has started it. With ``own_only``, even an
     operator sees only its own jobs.
+
+    ``rights.may`` only answers a question. ``rights.check`` also ties the running request to that right, so that the
+    request is interrupted if the right is lost. That is why a check can follow a ``may`` for the same right.
     """
 
     def __init__(self, rights: ClientRights, *, own_only: bool = False) -> None:
@@ -143,18 +146,19 @@ class ClientJobs:
         # unprefixed first usually saves a lookup.
         if function is None and _GENERATED_ID.fullmatch(job_id):
             ids.reverse()
-        visible: list[ClientJob] = []
-        for each in dict.fromkeys(ids):
-            job = await self._look_up(each, function)
+
+        match: ClientJob | None = None
+        for candidate_id in dict.fromkeys(ids):
+            job = await self._look_up(candidate_id, function)
             if job is not None and self._is_visible(job.found):
-                visible.append(job)
+                match = job
                 # The caller's own job takes precedence over another job with the same id.
                 if job.found.owner == self.owner:
                     break
-        if not visible:
+        if match is None:
             raise self._unknown(job_id, function)
-        self.check(visible[-1].found)
-        return visible[-1]
+        self.check(match.found)
+        return match
 
     async def _look_up(self, job_id: str, function: str | None) -> ClientJob | None:
         jobs = self.rights.network.jobs
@@ -245,8 +249,9 @@ class ClientJobs:
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
-        # An operator may see a status without ``ask``. Check the rights on which this access relies: ``ask`` alone is
-        # enough only for the client's own job.
+        # The access relies on these rights:
+        # - for the client's own job, ``ask``. An operator without it may still see the status, by ``administer``;
+        # - for another owner's job, ``administer``, and also ``ask`` to use the job.
         needs_ask = is_use or not self._is_operator() or (is_own and self.rights.may(ASK, status.function))
         if needs_ask:
             self.rights.check(ASK, status.function)

@@ -134,6 +134,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
         def withheld(problem: Incident) -> Incident:
             return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
 
+        # With ``and``, a list that is None stays None, which means "unknown".
         nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
         agents = [replace(agent, errors=[]) for agent in self.agents]
         jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
@@ -165,14 +166,21 @@ class MeshSampler:
         # These hold each node's latest sample, and its previous one if the two give a rate.
         self._samples: dict[str, _Sample] = {}
         self._earlier: dict[str, _Sample] = {}
+        # When each node was last asked, which decides whose turn it is.
         self._asked_at: dict[str, float] = {}
         # Maps each node that has not answered the last request to the time of its first unanswered one.
         self._silent_since: dict[str, float] = {}
+
+        # The task that builds the latest snapshot, which all dashboards share, and when it began.
         self._sampling: asyncio.Task[LiveMesh] | None = None
         self._sampled_at = 0.0
+
+        # The task that counts the jobs, its latest result, and the time of that result.
         self._counting: asyncio.Task[None] | None = None
         self._jobs: list[Incident] | None = None
         self._counted_at = 0.0
+
+        # The number of open dashboards.
         self._watchers = 0
 
     async def views(self) -> AsyncIterator[LiveMesh]:
@@ -210,10 +218,12 @@ class MeshSampler:
         network = self._network
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
+        # Asking all other nodes once takes this many samples.
         rounds = max(1, ceil((len(present) - 1) / MAX_QUERIED))
         asked = self._next_turn(present)
         jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
         self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * rounds)
+
         pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
         agents = network.registry.agents()
         info = network.info()
@@ -226,7 +236,7 @@ class MeshSampler:
             nodes=[self._node(node, pairs.get(node.node_id)) for node in nodes],
             agents=self._agents(agents[:MAX_AGENTS], pairs),
             agent_count=len(agents),
-            traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
+            traffic=[flow for pair in pairs.values() for flow in _traffic(*pair)],
             jobs_without_worker=jobs,
             functions=_nodes_by_function(agents),
             round_s=rounds * INTERVAL_S,
@@ -242,18 +252,26 @@ class MeshSampler:
         self._asked_at = {name: self._asked_at.get(name, -inf) for name in present if name != own}
 
         def rank(name: str) -> tuple[bool, float]:
-            return now - self._silent_since.get(name, -inf) > UNANSWERED_S, self._asked_at[name]
+            has_just_failed = now - self._silent_since.get(name, -inf) <= UNANSWERED_S
+            return not has_just_failed, self._asked_at[name]
 
         others = nsmallest(MAX_QUERIED, self._asked_at, key=rank)
         self._asked_at.update(dict.fromkeys(others, now))
         return [own, *others]
 
     def _add_samples(self, present: list[str], answers: Mapping[str, _Sample | None], max_age_s: float) -> None:
+        """Store the answers of this turn, in which None stands for no answer. Forget the nodes that are gone."""
         oldest = monotonic() - max_age_s
-        # One late answer does not make the problems of a node vanish from the page.
-        samples = {name: kept for name in present if (kept := self._samples.get(name)) and kept.at > oldest}
+        # Keep the recent samples, so that one late answer does not make the problems of a node vanish from the page.
+        samples: dict[str, _Sample] = {}
+        for name in present:
+            sample = self._samples.get(name)
+            if sample is not None and sample.at > oldest:
+                samples[name] = sample
         self._silent_since = {name: self._silent_since[name] for name in present if name in self._silent_since}
-        self._earlier = {name: each for name, each in self._earlier.items() if name in samples and name not in answers}
+
+        # A node that was not asked keeps its pair of samples, and so its rates. One that has answered gets a new pair.
+        self._earlier = {name: old for name, old in self._earlier.items() if name in samples and name not in answers}
         for name, answer in answers.items():
             if answer is not None:
                 if name in samples:
@@ -303,7 +321,8 @@ class MeshSampler:
         now = monotonic()
         is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
         problems = None if sample is None else sample.activity.problems
-        if is_unanswered and (cause := node_of(self._network).plane.runtime.incidents.lateness_cause(info.node_id)):
+        cause = node_of(self._network).plane.runtime.incidents.lateness_cause(info.node_id) if is_unanswered else None
+        if cause is not None:
             kind, clause = cause
             reason = f"the node does not respond, probably because {clause}"
             problems = [*(problems or ()), Incident(kind=kind, reason=reason, source=info.node_id, count=1)]
@@ -338,16 +357,18 @@ def _nodes_by_function(agents: list[AgentNode]) -> dict[str, list[str]]:
 
 
 def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | None) -> LiveAgent:
+    # A node of an earlier version reports neither problems nor failures.
     if activity.problems is None:
         return agent
     agent_id = agent.info.agent_id
-    if not (failures := activity.failures.get(agent_id, 0)):
+    failures = activity.failures.get(agent_id, 0)
+    if not failures:
         return replace(agent, failures=0, failed=failed)
     return replace(
         agent,
         failures=failures,
         failed=failed,
-        errors=[(at_ms, text) for of, at_ms, text in activity.errors if of == agent_id],
+        errors=[(at_ms, text) for source_id, at_ms, text in activity.errors if source_id == agent_id],
         is_failing=any(
             (problem.kind, problem.source) == (IncidentKind.AGENT_FAILING, f"agent {agent_id}")
             for problem in activity.problems

@@ -29,6 +29,7 @@ def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> 
 
     The payload for an unknown destination is marked too, because that destination may turn out to be a function.
     """
+    # The prefix ``DESCRIBE`` asks a function only to validate the arguments that follow.
     if wire.is_json(payload.lstrip(DESCRIBE)):
         return payload
     try:
@@ -74,6 +75,8 @@ def _marked(payload: bytes) -> bytes:
     except RecursionError:
         # Mark the payload anyway, because the worker may have a higher recursion limit, and decode it.
         pass
-    if wire.CLASS_MARK in arguments and arguments == payload:
-        payload = arguments = wire.as_declared_only_array(payload)  # The value of a topic can be a list.
-    return payload[: len(payload) - len(arguments)] + wire.as_declared_only(arguments)
+    prefix = payload[: len(payload) - len(arguments)]
+    if wire.CLASS_MARK in arguments and not prefix:
+        # The payload may be a topic's value, which can be a list instead of a map of arguments.
+        arguments = wire.as_declared_only_array(payload)
+    return prefix + wire.as_declared_only(arguments)

@@ -62,6 +62,7 @@ class ClientSubscriptions:
         self._is_absent = False
         # This lock is held while the agent leaves groups, or joins them again.
         self._syncing = asyncio.Lock()
+        # Calling ``close()`` stops following the changes of the client's rights.
         self.close = rights.listen(self.reconcile)
 
     def __contains__(self, group: str) -> bool:
@@ -86,13 +87,18 @@ class ClientSubscriptions:
         network = self._rights.network
         self._rights.decide(act_to_join(options.queue), group)
         before = self._groups.get(group)
-        if before is not None and (before.durable or options.durable) and before != options:
+        if before is None:
+            # Only a durable queue group has a subscriber id, and needs an agent of its own.
+            agent_id = subscriber_id(network, options)
+            if agent_id is not None:
+                metadata = {"token": self._rights.name}
+                self.members[group] = await network.register_agent(agent_id, (), handler, metadata, concurrency=1)
+        elif (before.durable or options.durable) and before != options:
             raise UsageError(f"{group!r} is already joined with other options, and one join is durable: leave it first")
-        if before is None and (agent_id := subscriber_id(network, options)) is not None:
-            metadata = {"token": self._rights.name}
-            self.members[group] = await network.register_agent(agent_id, (), handler, metadata, concurrency=1)
+
         had_left = group in self._left
         # Record the group before joining, because the agent is in the group even if the join is cancelled.
+        # ``last`` is cleared, so that joining again after a pause does not repeat old messages.
         self._groups[group] = replace(options, last=0)
         if options.newest:
             self._has_newest = True
@@ -101,29 +107,35 @@ class ClientSubscriptions:
             async with self._syncing if options.durable else nullcontext():
                 await self._join(options)
         except NetworkError:
-            if before is None:
-                self._groups.pop(group, None)
-                if group in self.members:
-                    await self.members.pop(group).close()
-            else:
-                self._groups[group] = before
-                if had_left:
-                    self._left.add(group)
+            await self._undo_join(group, before, had_left=had_left)
             raise
         if before is not None:
             self.paused.pop((act_to_join(before.queue), group), None)
 
+    async def _undo_join(self, group: str, before: SubscribeOptions | None, *, had_left: bool) -> None:
+        """Restore a group's options after a failed join. ``before`` is None if the group was new."""
+        if before is None:
+            self._groups.pop(group, None)
+            if group in self.members:
+                await self.members.pop(group).close()
+        else:
+            self._groups[group] = before
+            if had_left:
+                self._left.add(group)
+
     async def leave(self, group: str) -> None:
         """See ``Agent.leave_group``."""
         if group in self._groups:
-            self.paused.pop(self._need_of(group), None)
+            self.paused.pop(self._required_right(group), None)
             del self._groups[group]
         self._left.discard(group)
-        if (member := self.members.pop(group, None)) is None:
+        member = self.members.pop(group, None)
+        if member is None:
             await self._agent.leave_group(group)
             return
         try:
-            async with self._syncing:  # An agent must not close in the middle of recording its durable group.
+            # Wait for a join in progress, because an agent must not close while it records its durable group.
+            async with self._syncing:
                 pass
         finally:
             await member.close()
@@ -132,7 +144,7 @@ class ClientSubscriptions:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
         if group is None or not self.paused or self._rights.may(SUBSCRIBE, group):
             return True
-        return any(matches(name, group) and self._need_of(name) not in self.paused for name in self._groups)
+        return any(matches(name, group) and self._required_right(name) not in self.paused for name in self._groups)
 
     def covers(self, group: str) -> bool:
         """Whether the client has joined this group, or a pattern that matches it."""
@@ -171,9 +183,9 @@ class ClientSubscriptions:
         self._update_agent()
 
     def _requested(self) -> Sequence[tuple[str, str]]:
-        return [(OFFER, each) for each in self._capabilities] + list(map(self._need_of, self._groups))
+        return [(OFFER, each) for each in self._capabilities] + list(map(self._required_right, self._groups))
 
-    def _need_of(self, group: str) -> tuple[str, str]:
+    def _required_right(self, group: str) -> tuple[str, str]:
         """Return the act and the target that the client's subscription to this group needs."""
         return act_to_join(self._groups[group].queue), group
 
@@ -186,21 +198,27 @@ class ClientSubscriptions:
         if not self._rights.network.is_joined:
             return
         self._is_absent = not self._rights.is_valid() or self._is_away
-        offered = tuple(each for each in self._capabilities if not self._is_absent and (OFFER, each) not in self.paused)
+        allowed = tuple(name for name in self._capabilities if (OFFER, name) not in self.paused)
+        offered = () if self._is_absent else allowed
         if offered != self._agent.capabilities:
             self._agent.capabilities = offered
         self._mark_denied()
-        # Look for a group that the agent has left but belongs in, or is still in but must leave.
-        if any(self._belongs_in(group) == (group in self._left) for group in self._groups):
+        if any(self._is_out_of_sync(group) for group in self._groups):
             self._tasks.spawn(self._sync_groups(), "joining and leaving the groups of a client")
+
+    def _is_out_of_sync(self, group: str) -> bool:
+        is_member = group not in self._left
+        return self._belongs_in(group) != is_member
 
     def _mark_denied(self) -> None:
         """Tell the node's operator and the callers why a capability is missing."""
         from zmesh.messaging.denials import mark_denied  # It imports the node, which ``--help`` does not need.
 
         denied = ((name, reason) for (act, name), reason in self.paused.items() if act == OFFER and reason)
+        # Only the first one is reported. Empty strings remove the mark.
+        capability, reason = next(denied, ("", ""))
         with suppress(NetworkError):  # The client's own metadata may leave no room.
-            mark_denied(self._agent.metadata, *next(denied, ("", "")))
+            mark_denied(self._agent.metadata, capability, reason)
 
     def _belongs_in(self, group: str) -> bool:
         """Whether the agent should be in this group now.
@@ -208,7 +226,7 @@ class ClientSubscriptions:
         The last member of a queue stays while it is absent, so that the messages wait for its return.
         """
         queue = self._groups[group].queue
-        if self._need_of(group) in self.paused:
+        if self._required_right(group) in self.paused:
             return False
         if queue is None or not self._is_absent:
             return True
@@ -218,6 +236,7 @@ class ClientSubscriptions:
         async with self._syncing:
             for group in list(self._groups):
                 try:
+                    # The client may have left this group while an earlier one was being joined.
                     if group in self._groups:
                         await self._sync_group(group)
                 # Either the agent is closed, or the policy does not let its node receive the group.
@@ -225,7 +244,7 @@ class ClientSubscriptions:
                     if group in self._groups:
                         self._left.add(group)
                         if isinstance(error, Refused):
-                            self._pause(*self._need_of(group), error)
+                            self._pause(*self._required_right(group), error)
 
     async def _sync_group(self, group: str) -> None:
         if self._belongs_in(group):

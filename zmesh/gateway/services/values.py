@@ -76,8 +76,13 @@ def value_to_store(payload: bytes, encoding: Encoding) -> bytes:
         return payload
     try:
         text = as_json(payload, is_json=encoding is Encoding.JSON)
-        if encoding is Encoding.JSON or write(msgspec.json.decode(text)) == write(msgspec.msgpack.decode(payload)):
-            return text.ljust(2)  # ``zmesh.unpack`` would take a single digit for MessagePack.
+        is_lossless = encoding is Encoding.JSON
+        if not is_lossless:
+            # The conversion has lost nothing if both forms encode to the same bytes again.
+            is_lossless = write(msgspec.json.decode(text)) == write(msgspec.msgpack.decode(payload))
+        if is_lossless:
+            # Pad a single digit with a space, because ``zmesh.unpack`` would take one byte for MessagePack.
+            return text.ljust(2)
         if not _is_plain(payload):
             raise Mismatch("", "it has an array or the name of a class")
     except UNREADABLE as error:

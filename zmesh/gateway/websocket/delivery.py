@@ -54,12 +54,13 @@ class WorkTable:
         self._functions: dict[ExternalFunction, set[int]] = {}
 
     def add(self, work: ClientWork) -> int:
-        """Returns the id of the work, which the caller must ``finish``."""
+        """Register a message that the client must answer, and return its id. The caller must ``finish`` it later."""
         self._last_id += 1
         self._works[self._last_id] = work
         return self._last_id
 
     def finish(self, number: int) -> None:
+        """Forget a message whose handler has ended. If the client has not answered it, cancel the client's work."""
         work = self._works.pop(number)
         # This has no effect if the client has answered, or if the handler was cancelled while it awaited the answer.
         work.ended.cancel()
@@ -68,6 +69,7 @@ class WorkTable:
             self._buffer.emit(op.CancelOp(number))
 
     def end(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
+        """Handle the client's final op for a message: its answer, its acknowledgement, or the end of its stream."""
         work = self._works.get(ended.id)
         # The work is gone if the requester has given up.
         if work is None:
@@ -88,6 +90,7 @@ class WorkTable:
             work.add(pack_text(item.text, Encoding.JSON) if work.packs_text and item.data is None else payload)
 
     def fail(self, failed: op.ErrorOp) -> None:
+        # Ids begin at 1, so an error without an id matches no work.
         self.abort(failed.id or 0, f"{failed.error}: {failed.text}" if failed.text else failed.error)
 
     def abort(self, number: int, reason: str) -> None:
@@ -113,6 +116,7 @@ class WorkTable:
     # -- functions of the client ---------------------------------------------------------------------------------------
 
     async def serve(self, request: op.ServeOp) -> Reply:
+        """Serve a function of the client in the mesh, until the client cancels the op."""
         calls: set[int] = set()
         invoke = partial(self._invoke, request, calls)
         function = ExternalFunction(
@@ -129,6 +133,7 @@ class WorkTable:
     async def _invoke(
         self, served: op.ServeOp, calls: set[int], message: AgentMessage, arguments: bytes, on_end: Callable[[], None]
     ) -> AsyncGenerator[bytes]:
+        """Send one call to the client, and yield its results. ``calls`` has the ids of the function's running calls."""
         work = ClientWork(message)
         number = self.add(work)
         calls.add(number)
@@ -139,6 +144,7 @@ class WorkTable:
                     f"served over a WebSocket is {op.MAX_PAYLOAD_BYTES}: send them in parts"
                 )
             await self._buffer.wait_for_room()
+            # The call may have been aborted during the wait.
             if not work.ended.done():
                 sender = str(message.from_agent), message.sender_node or self._caller.network.node_id
                 kind = "stream" if served.function.stream else "request"
@@ -244,6 +250,7 @@ class ClientReceiver:
             self.subscriptions.set_away(is_away=is_away)
 
     def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | AsyncIterator[bytes] | None:
+        """Pass a message on to the client. One without ``to_agent`` was published or broadcast, and needs no answer."""
         if message.to_agent is None:
             return self._deliver_published(message) if self._may_receive(message) else None
         return self._items_of_client(message) if message.is_stream else self._deliver(message)
@@ -269,17 +276,21 @@ class ClientReceiver:
         # latest of a conflating subscription, may also enter a buffer that is already full.
         may_overtake = message.priority >= MessagePriority.HIGH and not self.backlog.urgent_count
         may_overdraw = (is_newest or may_overtake) and self._buffer.size < MAX_BUFFERED_BYTES // 2
-        if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
+
+        max_bytes = op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES
+        if size > max_bytes:
             self.backlog.miss(message.group, 1)
-        elif is_newest and not may_overdraw:
+            return None
+        if is_newest and not may_overdraw:
             return self._deliver_later(message)
-        elif (self._buffer.is_full or self.backlog.entries) and not may_overdraw:
+        must_queue = self._buffer.is_full or self.backlog.entries
+        if must_queue and not may_overdraw:
             self.backlog.add(message)
-        else:
-            line = self._encode(message, is_newest=is_newest)
-            self._buffer.add(line)
-            return self._buffer.acknowledged(line) if is_newest else None
-        return None
+            return None
+
+        line = self._encode(message, is_newest=is_newest)
+        self._buffer.add(line)
+        return self._buffer.acknowledged(line) if is_newest else None
 
     async def _deliver_later(self, message: AgentMessage) -> None:
         with suppress(ClientGone):
@@ -323,11 +334,13 @@ class ClientReceiver:
             self._works.finish(number)
 
     async def _begin_work(self, message: AgentMessage, kind: str, subscription: str = "") -> tuple[int, ClientWork]:
+        """Send a message that the client must answer. Returns its id, and the work that receives the answer."""
         check_size("a message", message.payload)
         await self._buffer.wait_for_room()
         if not self._may_receive(message):
             raise GroupPaused(message.group)
-        if self.agent is not None and self.agent.is_lasting and not self._caller.may(Act.OFFER, self.agent_id):
+        has_chosen_id = self.agent is not None and self.agent.is_lasting
+        if has_chosen_id and not self._caller.may(Act.OFFER, self.agent_id):
             raise ClientError(f"the receiver is no longer allowed to offer the agent id {self.agent_id}")
         work = ClientWork(message, packs_text=expects_packed(self._caller.network, message))
         number = self._works.add(work)

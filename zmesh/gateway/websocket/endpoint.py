@@ -52,7 +52,7 @@ AWAY_S: Final = 5.0
 # The client's functions get no more calls after this shorter time, because it may have been killed.
 FUNCTIONS_AWAY_S: Final = 1.0
 # These close codes end the session: the program has exited, or the user has left the page.
-GONE: Final = (1000, 1001)
+FINAL_CLOSE_CODES: Final = (1000, 1001)
 # Telling a client why it is disconnected may take this long.
 CLOSE_TIMEOUT_S: Final = 1.0
 # A new connection must send ``hello`` within this time.
@@ -122,7 +122,7 @@ class SessionTable:
         # These sessions have no connection. The one that has waited longest comes first.
         self._away: dict[str, SessionEntry] = {}
         self._published = PublishedOpCache()
-        self._endings: set[asyncio.Task[None]] = set()
+        self._closing_sessions: set[asyncio.Task[None]] = set()
         self._check_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -170,7 +170,8 @@ class SessionTable:
             session.receiver.wants_details = hello.details
             if hello.agent_id is not None:
                 await self._release_id(str(hello.agent_id), session.caller.name)
-            if hello.agent or hello.capabilities or hello.agent_id is not None:
+            wants_agent = hello.agent or hello.capabilities or hello.agent_id is not None
+            if wants_agent:
                 await session.receiver.register_agent(hello.agent_id, hello.capabilities, hello.metadata)
         except NetworkError as error:
             if session is not None:
@@ -183,7 +184,7 @@ class SessionTable:
     async def _release_id(self, agent_id: str, token_name: str) -> None:
         """End the disconnected session that has this agent id, because its program has restarted."""
         for entry in list(self._away.values()):
-            if (entry.session.receiver.agent_id, entry.session.caller.name) == (agent_id, token_name):
+            if entry.session.receiver.agent_id == agent_id and entry.session.caller.name == token_name:
                 await asyncio.wait([self._end(entry)])
 
     def _make_room(self) -> None:
@@ -220,8 +221,8 @@ class SessionTable:
         self._away.pop(entry.name, None)
         del self._sessions[entry.name]
         ending = self._gateway.tasks.spawn(entry.session.close())
-        self._endings.add(ending)
-        ending.add_done_callback(self._endings.discard)
+        self._closing_sessions.add(ending)
+        ending.add_done_callback(self._closing_sessions.discard)
         return ending
 
     async def close(self) -> None:
@@ -230,7 +231,7 @@ class SessionTable:
             self._check_timer.cancel()
         for entry in list(self._sessions.values()):
             self._end(entry)
-        await asyncio.gather(*self._endings, return_exceptions=True)
+        await asyncio.gather(*self._closing_sessions, return_exceptions=True)
 
     def _check_later(self) -> None:
         self._check_timer = asyncio.get_running_loop().call_later(CHECK_S, self._begin_check)
@@ -243,6 +244,7 @@ class SessionTable:
             self._gateway.tasks.spawn(self._check(), "checking the sessions")
 
     async def _check(self) -> None:
+        """End all sessions if the node has left the mesh, and enforce the memory limit of disconnected sessions."""
         if not self._network.is_joined:
             for entry in list(self._sessions.values()):
                 if entry.connection is not None:
@@ -358,9 +360,11 @@ class WebSocketConnection:
                 self._reading.cancel()
             self._table.leave(entry, self, is_final=self._is_final)
         if self._reading.done() and not self._reading.cancelled():
+            # Raise the error that has ended the reading, if there was one.
             self._reading.result()
 
     async def _read(self, session: ClientSession) -> None:
+        """Feed the client's messages to the session. A protocol error ends it, but an invalid token does not."""
         while True:
             event = await self._receive()
             if event["type"] != "websocket.receive":
@@ -378,7 +382,7 @@ class WebSocketConnection:
             except ConnectionClosing:
                 self._is_final = True
                 raise
-        self._is_final = event.get("code") in GONE
+        self._is_final = event.get("code") in FINAL_CLOSE_CODES
 
     async def _send_bye(self, closing: ConnectionClosing) -> None:
         logger.info("disconnected a WebSocket client: %s", closing.text)

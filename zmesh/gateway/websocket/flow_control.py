@@ -51,9 +51,12 @@ class ResumeBuffer:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[Line] = deque()
         self._sent: deque[Line] = deque()
+        # The gateway's own acknowledgements wait here. They are not counted, and are never sent again.
         self._uncounted: list[Line] = []
         self._acknowledged = 0
+        # These tasks wait for room, or for the acknowledgement of an op.
         self._waiters: list[asyncio.Future[None]] = []
+        # The current connection, or None while the client is disconnected.
         self._sender: _Sender | None = None
         self._is_closed = False
         # The waiting and sent ops have this total length.
@@ -97,8 +100,13 @@ class ResumeBuffer:
             return
         sender.is_busy = True
         try:
-            while sender is self._sender and (self._waiting or self._uncounted) and sender.may_send():
-                if lines := self._take():
+            # A new connection can replace this one during each send.
+            while sender is self._sender:
+                has_ops = self._waiting or self._uncounted
+                if not has_ops or not sender.may_send():
+                    break
+                lines = self._take()
+                if lines:
                     await sender.send(self.codec.message(lines))
         except (OSError, RuntimeError):
             # The connection broke or was closed. The task that reads from it handles that.
@@ -135,6 +143,7 @@ class ResumeBuffer:
         """Store an op, and schedule its sending."""
         self.size += len(line)
         self._waiting.append(line)
+        # If other ops were already waiting, their flush sends this one too.
         if len(self._waiting) == 1:
             self._flush_soon()
 
@@ -253,6 +262,7 @@ class EventBacklog:
             last[group] += count
         else:
             self.entries.append(Counter({group: count}))
+        # If the backlog was empty, nothing else would trigger the report.
         if last is None:
             self.drain()
 
@@ -307,6 +317,7 @@ class StreamWindow:
 
     async def add(self, size: int) -> None:
         """Wait until one more item may be sent."""
+        # An empty window accepts an item of any size.
         while len(self._sizes) >= self._ahead or (self._sizes and self._size + size > STREAM_BYTES):
             self._changed.clear()
             await self._changed.wait()

@@ -70,11 +70,7 @@ class OpenOps:
             with AuthorizedRequest(self._caller, needs_token=not is_watch):
                 reply = await perform(request)
         except NetworkError as error:
-            is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
-            if isinstance(error, RequestTimeout) and isinstance(request, op.RequestOp | op.StreamOp):
-                name_function(self._caller.network, destination(str(request.to)), error, request.timeout_s)
-            problem = problem_of(with_suggestions(self._caller, request.to, error) if is_named else error)
-            reply = op.ErrorOp(problem.error, problem.text, number)
+            reply = self._error_reply(request, error)
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled():
                 raise
@@ -86,6 +82,17 @@ class OpenOps:
         if reply is not None:
             self._reply(number, reply)
             await self._buffer.flush()
+
+    def _error_reply(self, request: Any, error: NetworkError) -> op.ErrorOp:
+        """Word an error for the client: name the function that timed out, or suggest names for an unknown one."""
+        if isinstance(error, RequestTimeout) and isinstance(request, op.RequestOp | op.StreamOp):
+            name_function(self._caller.network, destination(str(request.to)), error, request.timeout_s)
+        to = request.to if isinstance(request, op.ToAgentOp) else None
+        # A destination that is not a number is a capability.
+        if isinstance(to, str) and not to.isdigit():
+            error = with_suggestions(self._caller, to, error)
+        problem = problem_of(error)
+        return op.ErrorOp(problem.error, problem.text, request.id)
 
     def _reply(self, number: int, reply: Struct) -> None:
         """Queue an answer without waiting for room, because the client's open operations limit the answers."""
@@ -120,6 +127,7 @@ class ClientSender:
         self.agent = agent
         # This is true if the client has changed its token, and ``agent`` still belongs to the earlier one.
         self.is_outdated = False
+        # This is true once ``agent`` is the client's own, which it keeps across changes of its token.
         self._is_own = False
         self._gateway = gateway
         self._caller = caller
@@ -134,6 +142,7 @@ class ClientSender:
         while self.is_outdated:
             caller = self._caller.copy()
             sender = await self._gateway.agent_of(caller)
+            # During the wait, the client may have registered its own agent, or changed its token again.
             if not self._is_own and caller.has_same_token(self._caller):
                 self._gateway.session_counts[sender.agent_id] += 1
                 self.use(sender)

@@ -129,9 +129,12 @@ class ClientSession:
         outgoing = msgspec.msgpack.decode(line, type=_WaitingOp) if isinstance(line, bytes) else _decode_waiting(line)
         if outgoing.op == "published":
             return outgoing.group is None or self.caller.may(Act.WATCH, outgoing.group)
-        watches = self._open_ops.watches
-        is_watched = outgoing.op == "value" and outgoing.id in watches and bool(outgoing.seen or outgoing.other)
-        return not is_watched or self._state.may_read(outgoing.key)
+        is_from_watch = outgoing.op == "value" and outgoing.id in self._open_ops.watches
+        # An op without contents only says that a key has no value, and may always be sent.
+        has_contents = bool(outgoing.seen or outgoing.other)
+        if is_from_watch and has_contents:
+            return self._state.may_read(outgoing.key)
+        return True
 
     def resume(self, received: int) -> None:
         """Continue after a reconnection. ``received`` is the number of ops that the client has.
@@ -202,6 +205,7 @@ class ClientSession:
             self.buffer.emit(op.ErrorOp("UsageError", f"{error}: {line[:80]!r}", _id_of(line)))
             return
         kind = type(request)
+        # Acknowledgements and pings are not counted, because they are not acknowledged themselves.
         if kind is not op.AckOp and kind is not op.PingOp:
             self.received += 1
         perform = self._async_handlers.get(kind)
@@ -303,7 +307,8 @@ def _id_of(line: Line) -> int | None:
             found = msgspec.json.decode(line, type=_Numbered)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
         return None
-    return None if found.op in {op.op_name(each.__name__) for each in op.HANDLER_OPS} else found.id
+    handler_ops = {op.op_name(kind.__name__) for kind in op.HANDLER_OPS}
+    return None if found.op in handler_ops else found.id
 
 
 class _Numbered(Struct):

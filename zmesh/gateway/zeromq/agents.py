@@ -45,7 +45,12 @@ class RegisterArguments(Struct, forbid_unknown_fields=True):
 
 
 class ZeromqAgent:
-    """An ordinary agent whose handler passes each message to the client, and lasts until the client's ``zmesh.ack``."""
+    """Represents a ZeroMQ client in the mesh, as an ordinary agent.
+
+    The agent's handler puts each message into ``buffer``, from which ``deliver`` sends it to the client. The message
+    counts as being handled until the client sends ``zmesh.ack`` for it. ``offers`` withdraws the agent's capabilities
+    while the access policy does not allow them.
+    """
 
     def __init__(
         self,
@@ -53,32 +58,37 @@ class ZeromqAgent:
         buffer: EventBuffer,
         offers: ClientSubscriptions,
         network: AgentNetwork,
-        given: RegisterArguments,
+        arguments: RegisterArguments,
     ) -> None:
         self.agent = agent
         self.buffer = buffer
         self._offers = offers
         self._network = network
-        self._is_raw = given.raw
-        self._is_replaceable = given.replaceable
+        self._is_raw = arguments.raw
+        self._is_replaceable = arguments.replaceable
 
     @classmethod
     async def register(
         cls,
         caller: Caller,
-        given: RegisterArguments,
+        arguments: RegisterArguments,
         numbers: Iterator[int],
         tasks: Tasks,
         pool: BurstPool | None = None,
     ) -> Self:
-        """Create the agent. Raises ``NetworkError``."""
+        """Create the agent. ``numbers`` yields the ids by which the client acknowledges. Raises ``NetworkError``."""
         buffer = EventBuffer(Overflow.DROP_NEWEST, numbers, pool)
         agent = await register_agent(
-            caller, buffer.add, given.id, given.capabilities, given.metadata, concurrency=given.concurrency
+            caller,
+            buffer.add,
+            arguments.id,
+            arguments.capabilities,
+            arguments.metadata,
+            concurrency=arguments.concurrency,
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
         offers = ClientSubscriptions(caller, agent, tasks, lambda _: None)
-        return cls(agent, buffer, offers, caller.network, given)
+        return cls(agent, buffer, offers, caller.network, arguments)
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
@@ -101,6 +111,7 @@ class ZeromqAgent:
             await send_part(*bodies)
 
     def _item_of(self, entry: BufferedMessage | int, encoding: Encoding) -> dict[str, object]:
+        """Convert an entry of the buffer for the client. An integer is a number of messages that were dropped."""
         if isinstance(entry, int):
             return {"missed": entry}
         message = entry.message
@@ -120,9 +131,11 @@ class ZeromqAgent:
         registry = self._network.registry
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
-        # The id was taken if an agent with this id is not marked as unreachable, or if no node has the id any more.
-        are_marked = [UNREACHABLE_KEY in registry.agents_of(home)[agent_id].metadata for home in homes]
-        return UNREACHABLE_KEY in self.agent.metadata and not (are_marked and all(are_marked))
+        holders = [registry.agents_of(home)[agent_id] for home in homes]
+        if UNREACHABLE_KEY not in self.agent.metadata:
+            return False
+        # The id is lost if no node has it any more, or if a reachable agent has it.
+        return not holders or any(UNREACHABLE_KEY not in holder.metadata for holder in holders)
 
     def withdraw(self) -> None:
         """Stop offering the capabilities. The agent can still send."""

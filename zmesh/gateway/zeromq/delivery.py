@@ -35,67 +35,79 @@ WINDOW_POLL_S: Final = 0.05
 class ConfirmationWindow:
     """Limits the durable events in flight to a member of a queue group that sends no acknowledgements.
 
-    The client's ZeroMQ buffers events without telling the node whether the program has read them. But a subscriber
-    repeats its request after a silence, so a pause in the events makes it confirm them. The window begins with one
-    event, and grows while the subscriber confirms a full one within ``REPEAT_TIMEOUT_S``. A subscriber that does not
-    repeat its request at all must not stall, so one timeout removes the limit.
+    The client's ZeroMQ buffers events without telling the node whether the program has read them. So the node sends
+    only a *window* of events, and then pauses. When the client has read them all, it notices the silence and repeats
+    its request, which confirms the window.
+
+    The window begins with one event. It grows whenever a full window is confirmed within ``REPEAT_TIMEOUT_S``. Some
+    clients never repeat their request. They must not stall, so the first timeout removes the limit for good.
     """
 
     def __init__(self, is_needed: Callable[[], bool]) -> None:
+        """``is_needed`` returns whether the limit applies now, because other members could take the events."""
         self._is_needed = is_needed
         self._clock = asyncio.get_running_loop().time
+        # The size is a float, because it becomes infinite when the limit is removed.
         self._size = 1.0
-        self._used = 0
+        self._unconfirmed = 0
         self._timeout_s = REPEAT_TIMEOUT_S
-        self._first_sent_at = self._active_at = self._clock()
+        # The time of the latest event or confirmation.
+        self._active_at = self._clock()
+        # When the first of the unconfirmed events was sent.
+        self._first_sent_at = self._active_at
 
     async def enter(self) -> None:
         """Wait until one more event may be sent."""
         deadline = self._clock() + self._timeout_s
-        while self._used >= self._size and self._is_needed():
+        while self._unconfirmed >= self._size and self._is_needed():
             await asyncio.sleep(WINDOW_POLL_S)
-            if self._clock() >= deadline and self._used >= self._size:
+            if self._clock() >= deadline and self._unconfirmed >= self._size:
                 self._size = inf
         self._active_at = self._clock()
-        if not self._used:
+        if not self._unconfirmed:
             self._first_sent_at = self._active_at
-        self._used += 1
+        self._unconfirmed += 1
 
     def confirm(self) -> None:
         """Empty the window, because the client has repeated its request. Grow it if it was full and read quickly."""
         now = self._clock()
-        if MIN_SILENCE_S <= now - self._active_at < REPEAT_TIMEOUT_S:
+        has_reacted_to_silence = MIN_SILENCE_S <= now - self._active_at < REPEAT_TIMEOUT_S
+        if has_reacted_to_silence:
             self._timeout_s = BUSY_TIMEOUT_S
-        if self._used >= self._size and now - self._first_sent_at < REPEAT_TIMEOUT_S:
+        was_full = self._unconfirmed >= self._size
+        if was_full and now - self._first_sent_at < REPEAT_TIMEOUT_S:
             self._size *= WINDOW_GROWTH
-        self._used = 0
+        self._unconfirmed = 0
         self._active_at = now
 
 
 class ZeromqSubscription:
-    """One ``zmesh.subscribe``.
+    """Serves one ``zmesh.subscribe`` request, by sending each event of the topic as a partial reply to it.
 
     With the option ``ack``, an event whose publisher tracks its outcome counts as handled only after the client's
     ``zmesh.ack``.
     """
 
-    def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int], pool: BurstPool) -> None:
+    def __init__(self, caller: Caller, arguments: SubscribeArguments, numbers: Iterator[int], pool: BurstPool) -> None:
         self._caller = caller
-        self._given = given
+        self._arguments = arguments
         self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers, pool)
         self.buffer = self._feed.buffer
         self._window = ConfirmationWindow(self._has_other_members)
 
     async def run(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
-        given = self._given
+        arguments = self._arguments
         as_json = encoding is Encoding.JSON
         # With one event at a time, a busy member leaves the other events to the rest of its queue group.
-        concurrency = 1 if given.ack and given.queue is not None else None
-        options = SubscribeOptions(given.topic, given.queue, last_values=given.last_values, durable=given.durable)
+        concurrency = 1 if arguments.ack and arguments.queue is not None else None
+        options = SubscribeOptions(
+            arguments.topic, arguments.queue, last_values=arguments.last_values, durable=arguments.durable
+        )
         async with self._feed.subscribed(options, self._handle, {"token": self._caller.name}, concurrency):
-            await send_part(write({"subscribed": given.topic}, as_json))
+            await send_part(write({"subscribed": arguments.topic}, as_json))
             while True:
                 entry = await self.buffer.take()
+                # An integer is a number of events that were dropped.
                 if isinstance(entry, int):
                     await send_part(write({"missed": entry}, as_json))
                     continue
@@ -103,15 +115,15 @@ class ZeromqSubscription:
                 event = {"topic": message.group, **content_fields(message.payload, message.encoding, encoding)}
                 if message.key:
                     event["key"] = message.key
-                if given.ack and entry.outcome is not None:
+                if arguments.ack and entry.outcome is not None:
                     event |= {"id": entry.number, "message_id": message.message_id}
                 await send_part(write(event, as_json))
-                if not given.ack:
+                if not arguments.ack:
                     self._feed.end_unconfirmed(entry)
 
     def set_away(self, *, is_away: bool) -> None:
         """While its client is unreachable, the member of a queue group gets events only if there is no other."""
-        if self._given.queue is not None:
+        if self._arguments.queue is not None:
             self._feed.set_away(is_away=is_away)
 
     def must_end(self) -> bool:
@@ -128,18 +140,20 @@ class ZeromqSubscription:
         self._window.confirm()
 
     def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
-        if not is_event(message, self._given.topic):
+        if not is_event(message, self._arguments.topic):
             return None
-        if self._given.queue is not None and not self._given.ack and message.is_durable:
+        uses_window = self._arguments.queue is not None and not self._arguments.ack
+        if uses_window and message.is_durable:
             return self._add_within_window(message)
         return self.buffer.add(message)
 
     async def _add_within_window(self, message: AgentMessage) -> None:
         await self._window.enter()
-        if (outcome := self.buffer.add(message)) is not None:
+        outcome = self.buffer.add(message)
+        if outcome is not None:
             await outcome
 
     def _has_other_members(self) -> bool:
-        queue = self._given.topic, self._given.queue or ""
+        queue = self._arguments.topic, self._arguments.queue or ""
         members = self._caller.network.registry.members(queue)
         return not self.buffer.is_closed and any(agent_id != self._feed.agent_id for agent_id, *_ in members)

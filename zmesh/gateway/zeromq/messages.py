@@ -85,11 +85,16 @@ class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
 
     def reply(self, *body: bytes, command: bytes = FINAL) -> list[bytes]:
         """The frames of a reply with this body."""
-        return [*self.head, command, self.service, *body] if self.has_parts else [*self.head, self.service, *body]
+        if self.has_parts:
+            return [*self.head, command, self.service, *body]
+        return [*self.head, self.service, *body]
 
 
 def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
-    """Split a message after its protocol header. Without one, it counts as an empty request of version 1."""
+    """Split a message into its envelope with the protocol header, and the frames after those.
+
+    A message without a header is treated as an empty request of version 1, so that its sender gets an error reply.
+    """
     if frames[0] == CLIENT_2:
         return (CLIENT_2,), frames[1:]
     envelope_length = 0
@@ -99,7 +104,7 @@ def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
         if len(frame) > MAX_NAME_BYTES:
             break
         # Keep the frames up to the first empty one, because a REQ socket accepts only replies that have this delimiter.
-        if not (frame or envelope_length):
+        if not frame and envelope_length == 0:
             envelope_length = count
     return (*frames[:envelope_length], CLIENT_1), []
 
@@ -110,6 +115,7 @@ def parse_request(head: tuple[bytes, ...], frames: list[bytes]) -> MajordomoRequ
         if frames[:1] != [REQUEST]:
             raise UsageError("this is not a Majordomo request: the frame after 'MDPC02' must be the byte 0x01")
         frames = frames[1:]
+    # The frames are the service's name, and optionally the arguments and the options.
     if not (1 <= len(frames) <= 3 and 1 <= len(frames[0]) <= MAX_NAME_BYTES):
         raise UsageError(f"this is not a Majordomo request: {USAGE}")
     return MajordomoRequest(head, *frames)
@@ -127,11 +133,8 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
         if is_json(frame):
             try:
                 return msgspec.json.decode(frame, type=kind)
-            except (
-                msgspec.DecodeError,
-                UnicodeError,
-                RecursionError,
-            ):  # The slower decoder repairs the JSON, or explains the error.
+            except (msgspec.DecodeError, UnicodeError, RecursionError):
+                # The slower decoder repairs the JSON, or explains the error.
                 return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)
     except UNREADABLE as error:
@@ -142,7 +145,8 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
 def message_fields(message: AgentMessage, target: Encoding, *, is_raw: bool) -> dict[str, object]:
     """The sender and the content of a message or a reply. With ``is_raw``, the content is always ``data``."""
     source = message.encoding
-    content = {"data": message.payload} if is_raw or not source else content_fields(message.payload, source, target)
+    is_opaque = is_raw or not source  # ``Encoding.BYTES`` is 0.
+    content = {"data": message.payload} if is_opaque else content_fields(message.payload, source, target)
     return {"from": str(message.from_agent), "node": message.sender_node, "format": FORMATS[source], **content}
 
 

@@ -2,6 +2,9 @@
 
 A built-in service looks like a function. Its arguments are one JSON object or MessagePack map, and it replies in the
 same encoding. ``_SERVICES`` has the services, each with the class of its arguments.
+
+Three services are not in that table, because they never finish: ``zmesh.subscribe``, ``zmesh.register`` and
+``zmesh.watch``. They send each event, message or change as a partial reply, until the connection closes.
 """
 
 from __future__ import annotations
@@ -106,8 +109,11 @@ class _WithValue(_Arguments, kw_only=True):
         return (bytes(self.value), encoding) if self.data is None else (self.data, Encoding.BYTES)
 
     def message_payload(self, encoding: Encoding) -> tuple[bytes, Encoding]:
+        """Like ``payload``, but a MessagePack value is also validated, because it is sent to other nodes."""
         payload, encoding = self.payload(encoding)
-        return payload, encoding_of(payload, "packed") if encoding is Encoding.PACKED else encoding
+        if encoding is Encoding.PACKED:
+            return payload, encoding_of(payload, "packed")
+        return payload, encoding
 
 
 class _FromAgent(_WithValue, kw_only=True):
@@ -209,17 +215,25 @@ class _JobResult(_JobId):
 
 
 class MajordomoOperations:
-    """Performs the requests of one client, with its rights."""
+    """Performs the requests of one client, with its rights.
+
+    ``perform`` is the entry point. The method of a built-in service takes the decoded arguments, ``given``, and the
+    encoding of the request, and returns the value of the reply.
+
+    A client can become unreachable while its connection stays open. Others may then take over from its agents and its
+    members of queue groups. Those are closed, and are created again when the client returns.
+    """
 
     def __init__(self, gateway: Gateway, caller: Caller, last_writes: Callable[[], Awaitable[None]]) -> None:
         """``last_writes`` waits for the requests that still run after the connection has closed."""
-        self._last_writes = last_writes
+        self._wait_for_last_writes = last_writes
         self._reconnects_until = gateway.started_at + RECONNECT_S
         self._gateway = gateway
         self._network = gateway.network
         self._caller = caller
         self._jobs = ClientJobs(caller)
         self._state = ClientState(caller, keeps_packed=True)
+        # This agent sends for a client that has registered none. It is fetched on first use.
         self._agent: Agent | None = None
         self._registered: dict[int, Agent] = {}
         self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
@@ -227,7 +241,8 @@ class MajordomoOperations:
         self._buffers: list[EventBuffer] = []
         self._numbers = message_numbers()
         self._is_reachable = asyncio.Event()
-        self._scopes: dict[asyncio.Timeout, ZeromqAgent | ZeromqSubscription] = {}  # See ``_until_replaced``.
+        # Each agent and subscription runs in a timeout without a deadline. Making that timeout expire cancels it.
+        self._cancel_scopes: dict[asyncio.Timeout, ZeromqAgent | ZeromqSubscription] = {}
 
     def set_reachable(self, *, is_reachable: bool) -> None:
         """Stop or resume giving work to the client's agents and subscriptions. An outage calls this repeatedly."""
@@ -235,7 +250,7 @@ class MajordomoOperations:
             self._is_reachable.set()
         else:
             self._is_reachable.clear()
-        for scope, receiver in self._scopes.items():
+        for scope, receiver in self._cancel_scopes.items():
             if not scope.expired():
                 receiver.set_away(is_away=not is_reachable)
                 if receiver.must_end():
@@ -245,7 +260,7 @@ class MajordomoOperations:
     async def _until_replaced(self, receiver: ZeromqAgent | ZeromqSubscription) -> AsyncIterator[None]:
         """Cancel the block if others take over from an unreachable client, and then wait for the client's return."""
         scope = asyncio.timeout(None)
-        self._scopes[scope] = receiver
+        self._cancel_scopes[scope] = receiver
         try:
             async with scope:
                 yield
@@ -253,7 +268,7 @@ class MajordomoOperations:
             if not scope.expired():
                 raise
         finally:
-            del self._scopes[scope]
+            del self._cancel_scopes[scope]
         await self._is_reachable.wait()
 
     async def perform(self, request: MajordomoRequest, send_parts: Callable[..., Awaitable[None]]) -> bytes | None:
@@ -266,22 +281,27 @@ class MajordomoOperations:
             given: object = decode_map(request.arguments, kind, name)
             result = await perform(self, given, Encoding.JSON if as_json else Encoding.PACKED)
             return write(result, as_json) if getattr(given, "reply", True) else None
+
+        # Names with "mmi." belong to Majordomo's management interface. Names without "zmesh." are functions.
         send_part = partial(send_parts, request)
         if name.startswith("mmi."):
-            return self._manage(name, request.arguments.decode(errors="replace"))
+            return self._answer_management_query(name, request.arguments.decode(errors="replace"))
         if not name.startswith("zmesh."):
             return await self._call(name, request, send_part)
+
         if request.options:
             raise UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
         encoding = Encoding.JSON if is_json(request.arguments) else Encoding.PACKED
         if request.service in SUBSCRIPTIONS:
             if not request.has_parts:
                 raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
+            # None of these three calls returns.
             if request.service == REGISTER:
                 await self._register(decode_map(request.arguments, RegisterArguments, name), encoding, send_part)
-            if request.service == WATCH:
+            elif request.service == WATCH:
                 await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
-            await self._subscribe(request, encoding, send_part)
+            else:
+                await self._subscribe(request, encoding, send_part)
         known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
         raise UnknownFunction(f"there is no service {name!r}: use {known}")
 
@@ -301,8 +321,8 @@ class MajordomoOperations:
             self._agent = await self._gateway.agent_of(self._caller)
         return self._agent
 
-    def _manage(self, service: str, function: str) -> bytes:
-        """Answer with the status codes of rfc.zeromq.org/spec/8."""
+    def _answer_management_query(self, service: str, function: str) -> bytes:
+        """Tell the client whether it can call a function, with the status codes of rfc.zeromq.org/spec/8."""
         if service != "mmi.service":
             return b"501"
         is_offered = self._network.registry.is_offered(function) and self._caller.may(Act.ASK, function)
@@ -314,7 +334,9 @@ class MajordomoOperations:
         Only a call with a timeout waits. Returns what is left of that timeout.
         """
         began = monotonic()
-        if timeout_s is None or not 0 < timeout_s < inf or began >= self._reconnects_until:
+        if timeout_s is None or not 0 < timeout_s < inf:
+            return timeout_s
+        if began >= self._reconnects_until:
             return timeout_s
         registry = self._network.registry
 
@@ -325,6 +347,7 @@ class MajordomoOperations:
         return max(timeout_s - (monotonic() - began), TIMER_RESOLUTION_S)
 
     async def _call(self, name: str, request: MajordomoRequest, send_part: SendPart) -> bytes:
+        """Call a function, and return its result. A stream's items go out as partial replies, and its result is b""."""
         self._caller.check(Act.ASK, name)
         options = decode_map(request.options, _CallOptions, "the options") if request.options else _CallOptions()
         to = Capability(name, Choice.LEAST_OUTSTANDING)
@@ -344,11 +367,12 @@ class MajordomoOperations:
             error.args = (f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             raise
         except NetworkError:
+            # Raising the error within this block adds similar names to it, if the destination is unknown.
             with functions.suggesting_names(self._caller, to, options.timeout_s):
                 raise
 
-    async def _confirm(self, _: _Arguments, __: Encoding) -> None:
-        """Answer a request that the session has carried out on its arrival."""
+    async def _confirm_lanes(self, _: _Arguments, __: Encoding) -> None:
+        """Answer ``zmesh.lanes``. The session has already turned lanes on when the request arrived."""
 
     async def _functions(self, _: _Arguments, __: Encoding) -> object:
         return await functions.functions_for(self._caller)
@@ -377,13 +401,14 @@ class MajordomoOperations:
                 own.withdraw()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LAST_WRITES_S):
-                        await self._last_writes()
+                        await self._wait_for_last_writes()
             finally:
                 self._buffers.remove(own.buffer)
                 del self._registered[own.agent.agent_id]
                 await own.close()
 
     async def _send(self, given: _Broadcast, encoding: Encoding) -> object:
+        """Serve both ``zmesh.send`` and ``zmesh.broadcast``. A broadcast has no destination."""
         to = None
         durable = False
         if isinstance(given, _Send):
@@ -402,7 +427,9 @@ class MajordomoOperations:
         to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
         payload, payload_encoding = given.message_payload(encoding)
         sender = await self._sender(given.from_agent)
-        timeout_s = given.timeout_s and await self._wait_for_reconnect(to, given.timeout_s)
+        timeout_s = given.timeout_s
+        if timeout_s:
+            timeout_s = await self._wait_for_reconnect(to, timeout_s)
         try:
             answer = await sender.request(
                 to,
@@ -418,6 +445,7 @@ class MajordomoOperations:
         return message_fields(answer, encoding, is_raw=given.raw)
 
     def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:
+        """Return the reply that an acknowledgement carries for ``request``, or None if it has no value."""
         if not given.value and given.data is None:
             return None
         payload, encoding = given.message_payload(encoding)
@@ -466,6 +494,7 @@ class MajordomoOperations:
         return all(were_open)
 
     def _end_message(self, number: int, given: _Ack, encoding: Encoding) -> bool:
+        """Acknowledge one message. Returns False if no delivered message with this number is still open."""
         for buffer in self._buffers:
             entry = buffer.entries.get(number)
             if entry is not None and entry.is_read:
@@ -525,7 +554,9 @@ class MajordomoOperations:
         return {"seen": written.seen}
 
     async def _add(self, given: _Add, _: Encoding) -> object:
-        return await (self._state.add(given.key, given.amount) if given.amount else self._state.count(given.key))
+        if given.amount == 0:
+            return await self._state.count(given.key)
+        return await self._state.add(given.key, given.amount)
 
     async def _delete(self, given: _Key, _: Encoding) -> None:
         await self._state.delete(given.key, given.consistency)
@@ -550,7 +581,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.broadcast": (_Broadcast, MajordomoOperations._send),
     "zmesh.request": (_Request, MajordomoOperations._request),
     "zmesh.ack": (_Ack, MajordomoOperations._ack),
-    "zmesh.lanes": (_Arguments, MajordomoOperations._confirm),
+    "zmesh.lanes": (_Arguments, MajordomoOperations._confirm_lanes),
     "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
     "zmesh.status": (_JobId, MajordomoOperations._status),
     "zmesh.result": (_JobResult, MajordomoOperations._result),

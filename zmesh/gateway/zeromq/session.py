@@ -7,6 +7,14 @@ performs them. It uses these terms:
 - A *lane* is a series of writes that run in order, independently of other lanes. The client names the lanes.
 - A request uses one of the connection's *slots* from its start until its reply is sent.
 - A request is *abandoned* when the client has said, with ``zmesh.abandon``, that it no longer waits for the reply.
+- A request *holds* bytes, which count against the memory limits, from its arrival until its reply is sent.
+
+Each request passes these stages:
+
+1. ``receive`` parses it, and checks the limits.
+2. It waits in a queue, unless a slot is free.
+3. It joins a batch, whose task performs it (``_run_batch``).
+4. Its reply waits until the socket accepts it (``_send_replies``). That frees the slot for the next request.
 """
 
 from __future__ import annotations
@@ -55,17 +63,19 @@ MAX_HELD_BYTES_WITH_LANES: Final = 2 * MAX_HELD_BYTES
 ABANDONED_CHECK_S: Final = 0.1  # The check visits every open request, so it must not run for each abandoned one.
 REVOCATION_GRACE_S: Final = 0.5  # The errors of a revoked key's requests are sent before its connection is closed.
 
-# A request that was rejected on arrival waits with its error, and without its body.
-Requests = deque[tuple[MajordomoRequest, NetworkError | None]]
+# Each entry is a request and its *rejection*, which is normally None. A request that was rejected on arrival is queued
+# too, without its body, so that its error is sent in turn.
+RequestQueue = deque[tuple[MajordomoRequest, NetworkError | None]]
 
 
-class WriteLane(Requests):
+class WriteLane(RequestQueue):
     """A batch of writes that wait for each other, but for no other write. Only the first one uses a running slot."""
 
     def __init__(self, name: bytes) -> None:
         super().__init__()
         self.name = name
         self.size_bytes = 0
+        # The lane's task was cancelled only to stop the first write, so the other writes must still run.
         self.is_first_cancelled = False
 
 
@@ -91,58 +101,79 @@ class MajordomoSession:
         self._gateway = gateway
         self._caller = caller
         self._connection = connection
-        self._operations = MajordomoOperations(gateway, caller, self._last_writes)
+        self._operations = MajordomoOperations(gateway, caller, self._wait_for_last_writes)
         self._worker = WorkerEndpoint(caller, connection, gateway.tasks, warn)
         self._loop = asyncio.get_running_loop()
-        self._queue: Requests = deque()
-        self._running = 0
+        self._is_reachable = True
+
+        # These requests wait for a slot.
+        self._queue: RequestQueue = deque()
+        self._used_slots = 0
+        self._held_bytes = 0
+        # The requests that never finish are remembered, so that their repetitions are recognized.
+        self._subscriptions: set[MajordomoRequest] = set()
+
         # Maps each task to the service of its batch's first request, and to the batch.
-        self._batches: dict[asyncio.Task[None], tuple[bytes, Requests]] = {}
+        self._batches: dict[asyncio.Task[None], tuple[bytes, RequestQueue]] = {}
         # A request joins the latest batch if that is unfinished, and the request is for one of these services.
-        self._latest: Requests = deque()
-        self._joinable: Collection[bytes] = ()
+        self._open_batch: RequestQueue = deque()
+        self._open_batch_services: Collection[bytes] = ()
+        # Without lanes, this lock makes the batches of writes run one after another.
+        self._write_lock = asyncio.Lock()
+
         # Each finished request waits here with its final reply, if it has one, and with the bytes that it holds.
         self._replies: deque[tuple[list[bytes] | None, int]] = deque()
         self._next_flush: asyncio.Handle | None = None
-        self._subscriptions: set[MajordomoRequest] = set()
-        self._held_bytes = 0
-        self._is_reachable = True
-        self._writing = asyncio.Lock()
-        self._uses_lanes = False
-        self._lanes: dict[bytes, WriteLane] = {}
-        self._lane_queue: Requests = deque()  # Writes wait here for a slot, and not behind the calls in ``_queue``.
-        self._waiting_in_lanes = 0
-        self._abandoned: set[tuple[bytes, ...]] = set()  # These are the envelopes of requests that nobody waits for.
-        self._abandoned_check: asyncio.Handle | None = None
-        self._stop_listening = caller.listen(self._check_key)
 
-    def _check_key(self) -> None:
+        self._uses_lanes = False
+        # A lane exists only while it has writes.
+        self._lanes: dict[bytes, WriteLane] = {}
+        # With lanes, writes wait here for a slot, and not behind the calls in ``_queue``.
+        self._lane_queue: RequestQueue = deque()
+        # This many writes wait behind the first one of their lane. They use no slot yet.
+        self._waiting_in_lanes = 0
+
+        # An abandoned request is identified by its envelope.
+        self._abandoned: set[tuple[bytes, ...]] = set()
+        self._abandoned_check: asyncio.Handle | None = None
+
+        self._stop_listening = caller.listen(self._disconnect_if_revoked)
+
+    def _disconnect_if_revoked(self) -> None:
         if not self._caller.is_valid():
             self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
     def set_reachable(self, *, is_reachable: bool) -> None:
-        """While the client is unreachable, prefer others to its replaceable agents and its members of queue groups."""
-        if not (is_reachable and self._is_reachable):
-            self._is_reachable = is_reachable
-            self._operations.set_reachable(is_reachable=is_reachable)
+        """Record whether the client is reachable. While it is not, its work goes to other agents where possible."""
+        if is_reachable and self._is_reachable:
+            return
+        # An outage is passed on each time, because another agent may have taken over since the last probe.
+        self._is_reachable = is_reachable
+        self._operations.set_reachable(is_reachable=is_reachable)
+
+    # -- accepting requests --------------------------------------------------------------------------------------------
 
     def receive(self, frames: list[bytes]) -> None:
         """Handle a message of the client."""
         # Mark the client as reachable first, because this message may be from one of its agents.
         if not self._is_reachable:
             self.set_reachable(is_reachable=True)
-        head, rest = messages.split_head(frames)
-        if head[-1] in (messages.WORKER_1, messages.WORKER_2):
-            self._worker.receive(head, rest)
+        head, body_frames = messages.split_head(frames)
+        protocol = head[-1]
+        if protocol in (messages.WORKER_1, messages.WORKER_2):
+            self._worker.receive(head, body_frames)
             return
-        if len(self._queue) + len(self._lane_queue) + self._waiting_in_lanes >= MAX_QUEUED:
+
+        queued_count = len(self._queue) + len(self._lane_queue) + self._waiting_in_lanes
+        if queued_count >= MAX_QUEUED:
             text = "disconnected the ZeroMQ client %r, which has %d unanswered requests: it must wait for its replies"
             logger.warning(text, self._caller.name, MAX_QUEUED)
             self._connection.cut()
             return
+
         request = None
         try:
-            request = messages.parse_request(head, rest)
+            request = messages.parse_request(head, body_frames)
             if request.service == ABANDON:
                 self._abandon(request.envelope)
                 return
@@ -150,12 +181,18 @@ class MajordomoSession:
                 self._uses_lanes = True
             self._enqueue(request)
         except NetworkError as error:
-            rejected = MajordomoRequest(head, request.service if request else b"")
-            queue = self._lane_queue if self._uses_lanes and rejected.service in WRITES else self._queue
-            queue.append((rejected, error.with_traceback(None)))
-            self._start_queued()
+            service = request.service if request else b""
+            self._reject(MajordomoRequest(head, service), error)
+
+    def _reject(self, request: MajordomoRequest, error: NetworkError) -> None:
+        """Queue a request that will only be answered with ``error``."""
+        queue = self._lane_queue if self._uses_lanes and request.service in WRITES else self._queue
+        # The traceback would keep the request's body in memory.
+        queue.append((request, error.with_traceback(None)))
+        self._start_queued()
 
     def _enqueue(self, request: MajordomoRequest) -> None:
+        """Start a request, or queue it if no slot is free. Raises ``NetworkError`` if it exceeds a limit."""
         size_bytes = request.size_bytes
         if size_bytes > MAX_REQUEST_BYTES:
             raise MessageTooLarge(
@@ -170,15 +207,17 @@ class MajordomoSession:
             raise Overloaded(
                 f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards", 429
             )
+
         if self._uses_lanes and request.service in WRITES:
             self._enqueue_for_lane(request, size_bytes)
             return
-        self._hold(size_bytes)
+        self._hold_bytes(size_bytes)
         if is_subscription:
             self._subscriptions.add(request)
-        bypasses_queue = request.service == ACK and self._running < MAX_RUNNING + MAX_EXTRA_ACKS
-        if bypasses_queue or (self._running < MAX_RUNNING and not self._queue):
-            self._start(request, None)
+        bypasses_queue = request.service == ACK and self._used_slots < MAX_RUNNING + MAX_EXTRA_ACKS
+        has_free_slot = self._used_slots < MAX_RUNNING and not self._queue
+        if bypasses_queue or has_free_slot:
+            self._start(request, rejection=None)
         else:
             self._queue.append((request, None))
 
@@ -187,22 +226,25 @@ class MajordomoSession:
             lane = self._lanes.get(request.lane)
             if lane is not None and lane.size_bytes >= MAX_HELD_BYTES:
                 raise Overloaded(f"{lane.size_bytes} bytes are queued before this write: wait for their replies", 429)
-        self._hold(size_bytes)
-        if self._running < MAX_RUNNING_WITH_LANES and not self._lane_queue:
-            self._add_to_lane(request, None)
+        self._hold_bytes(size_bytes)
+        if self._used_slots < MAX_RUNNING_WITH_LANES and not self._lane_queue:
+            self._add_to_lane(request, rejection=None)
         else:
             self._lane_queue.append((request, None))
 
-    def _hold(self, size_bytes: int) -> None:
+    def _hold_bytes(self, size_bytes: int) -> None:
+        """Count bytes against the limits of this connection and of the gateway. Raises ``Overloaded``."""
         limit_bytes = MAX_HELD_BYTES_WITH_LANES if self._uses_lanes else MAX_HELD_BYTES
         if self._held_bytes >= limit_bytes:
             raise Overloaded(f"this connection has {self._held_bytes} bytes in progress: wait for its replies", 429)
         self._gateway.load.reserve(size_bytes)
         self._held_bytes += size_bytes
 
-    def _release(self, size_bytes: int) -> None:
+    def _release_bytes(self, size_bytes: int) -> None:
         self._gateway.load.release(size_bytes)
         self._held_bytes -= size_bytes
+
+    # -- starting requests ---------------------------------------------------------------------------------------------
 
     def _start_queued(self) -> None:
         if self._lane_queue:
@@ -211,48 +253,58 @@ class MajordomoSession:
             self._start_from(self._queue, MAX_RUNNING, self._start)
 
     def _start_from(
-        self, queue: Requests, max_running: int, start: Callable[[MajordomoRequest, NetworkError | None], None]
+        self, queue: RequestQueue, max_running: int, start: Callable[[MajordomoRequest, NetworkError | None], None]
     ) -> None:
-        while queue and self._running < max_running:
+        while queue and self._used_slots < max_running:
             request, error = queue.popleft()
             if self._connection.was_cut or self._gateway.closing.done():
-                self._release(request.size_bytes)
+                self._release_bytes(request.size_bytes)
                 continue
             start(request, error)
 
     def _start(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
-        self._running += 1
+        """Take a slot, and add the request to the open batch or to a new one."""
+        self._used_slots += 1
         service = request.service
-        if not (self._latest and service in self._joinable):
-            self._latest = deque()
-            self._joinable = WRITES if service in WRITES else (ACK,) if service == ACK else ()
-            self._spawn(service, self._latest)
-        self._latest.append((request, rejection))
+        joins_open_batch = self._open_batch and service in self._open_batch_services
+        if not joins_open_batch:
+            self._open_batch = deque()
+            if service in WRITES:
+                self._open_batch_services = WRITES
+            elif service == ACK:
+                self._open_batch_services = (ACK,)
+            else:
+                self._open_batch_services = ()
+            self._spawn_batch(service, self._open_batch)
+        self._open_batch.append((request, rejection))
 
-    def _spawn(self, service: bytes, batch: Requests) -> None:
-        task = self._gateway.tasks.spawn(self._answer(service, batch), "a ZeroMQ request")
+    def _spawn_batch(self, service: bytes, batch: RequestQueue) -> None:
+        task = self._gateway.tasks.spawn(self._run_batch(service, batch), "a ZeroMQ request")
         self._batches[task] = service, batch
-        task.add_done_callback(self._finish)
+        task.add_done_callback(self._on_batch_done)
 
     def _add_to_lane(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
         lane = self._lanes.get(request.lane)
         if lane is None:
             lane = self._lanes[request.lane] = WriteLane(request.lane)
-            self._running += 1
-            self._spawn(request.service, lane)
+            self._used_slots += 1
+            self._spawn_batch(request.service, lane)
         else:
             self._waiting_in_lanes += 1
         lane.append((request, rejection))
         lane.size_bytes += request.size_bytes
 
     def _advance_lane(self, lane: WriteLane, finished: MajordomoRequest) -> None:
+        """Give the lane's next write a slot, or remove the lane if it is empty."""
         lane.size_bytes -= finished.size_bytes
         lane.is_first_cancelled = False
         if lane:
             self._waiting_in_lanes -= 1
-            self._running += 1
+            self._used_slots += 1
         else:
             del self._lanes[lane.name]
+
+    # -- abandoned requests --------------------------------------------------------------------------------------------
 
     def _abandon(self, envelope: tuple[bytes, ...]) -> None:
         if not self._abandoned:
@@ -266,6 +318,7 @@ class MajordomoSession:
             self._cancel_abandoned()
             self._abandoned.clear()
             return
+        # Forget the abandoned requests that have finished meanwhile.
         self._abandoned &= {request.envelope for _, batch in self._batches.values() for request, _ in batch}
         if self._abandoned:
             self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
@@ -276,32 +329,40 @@ class MajordomoSession:
         self._remove_abandoned(self._lane_queue)
         for task, (_, batch) in self._batches.items():
             if batch and isinstance(batch, WriteLane):
-                first, rejection = batch.popleft()
-                removed = self._remove_abandoned(batch)
-                batch.appendleft((first, rejection))
-                self._waiting_in_lanes -= len(removed)
-                batch.size_bytes -= sum(request.size_bytes for request in removed)
+                self._remove_abandoned_from_lane(batch)
+                first, _ = batch[0]
                 if self._may_cancel(first):
                     batch.is_first_cancelled = True
                     task.cancel()
             elif any(self._may_cancel(request) and request.service not in WRITES for request, _ in batch):
                 task.cancel()
 
+    def _remove_abandoned_from_lane(self, lane: WriteLane) -> None:
+        """Drop the abandoned writes that wait in a lane. The first write stays, because it is running."""
+        running = lane.popleft()
+        removed = self._remove_abandoned(lane)
+        lane.appendleft(running)
+        self._waiting_in_lanes -= len(removed)
+        lane.size_bytes -= sum(request.size_bytes for request in removed)
+
     def _may_cancel(self, request: MajordomoRequest) -> bool:
         return request.envelope in self._abandoned and request.service != ACK and request.service not in SUBSCRIPTIONS
 
-    def _remove_abandoned(self, waiting: Requests) -> list[MajordomoRequest]:
+    def _remove_abandoned(self, waiting: RequestQueue) -> list[MajordomoRequest]:
+        """Remove the abandoned requests from a queue, and return them. The others keep their order."""
         removed = []
         for _ in range(len(waiting)):
             request, rejection = waiting.popleft()
             if self._may_cancel(request):
-                self._release(request.size_bytes)
+                self._release_bytes(request.size_bytes)
                 removed.append(request)
             else:
                 waiting.append((request, rejection))
         return removed
 
-    async def _last_writes(self) -> None:
+    # -- running batches -----------------------------------------------------------------------------------------------
+
+    async def _wait_for_last_writes(self) -> None:
         """If the connection has closed, wait for the requests that survive it."""
         while not self._connection.is_open:
             self._flush()
@@ -310,68 +371,82 @@ class MajordomoSession:
                 return
             await asyncio.wait(tasks)
 
-    def _finish(self, task: asyncio.Task[None]) -> None:
+    def _on_batch_done(self, task: asyncio.Task[None]) -> None:
         """Release the requests that a finished task has left unanswered, because it was cancelled.
 
         If only the first write of a lane was cancelled, the rest of the lane continues in a new task.
         """
-        service, cancelled = self._batches.pop(task)
-        if isinstance(cancelled, WriteLane) and cancelled.is_first_cancelled and not self._gateway.closing.done():
-            self._reply(cancelled, None)
-            if cancelled:
-                self._spawn(service, cancelled)
+        service, batch = self._batches.pop(task)
+        is_only_first_cancelled = isinstance(batch, WriteLane) and batch.is_first_cancelled
+        if is_only_first_cancelled and not self._gateway.closing.done():
+            self._complete_first(batch, frames=None)
+            if batch:
+                self._spawn_batch(service, batch)
             return
-        while cancelled:
-            self._reply(cancelled, None)
+        while batch:
+            self._complete_first(batch, frames=None)
 
-    async def _answer(self, service: bytes, batch: Requests) -> None:
+    async def _run_batch(self, service: bytes, batch: RequestQueue) -> None:
+        """Perform all requests of a batch. One that fails is answered with its error, and the others continue."""
         needs_lock = service in WRITES and not isinstance(batch, WriteLane)
-        async with self._writing if needs_lock else nullcontext():
+        async with self._write_lock if needs_lock else nullcontext():
             while batch:
                 try:
-                    await self._answer_until_error(batch)
+                    await self._run_until_error(batch)
                 except NetworkError as error:
-                    self._reply(batch, batch[0][0].reply(*error_body(error)))
+                    self._fail_first(batch, error_body(error))
                 except Exception as error:  # noqa: BLE001  # It is reported as a bug, and the client must not wait.
                     self._gateway.tasks.failed("a ZeroMQ request", error)
                     body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
-                    self._reply(batch, batch[0][0].reply(*body))
+                    self._fail_first(batch, body)
 
-    async def _answer_until_error(self, batch: Requests) -> None:
+    async def _run_until_error(self, batch: RequestQueue) -> None:
         """Perform the requests of a batch in order. One that raises an error stays first in the batch."""
         with AuthorizedRequest(self._caller) as authorized:
             while batch:
                 request, rejection = batch[0]
                 authorized.checks.clear()
+                # A lane can be long enough to block the event loop, so yield once per ``MAX_RUNNING`` requests.
                 if self._waiting_in_lanes and len(batch) % MAX_RUNNING == 0:
-                    await asyncio.sleep(0)  # A lane can be long enough to block the event loop.
+                    await asyncio.sleep(0)
                 if rejection is not None:
                     raise rejection
+
                 body = None
                 if self._connection.is_open or request.service in SURVIVE_CLOSE:
                     body = await self._operations.perform(request, self._send_parts)
+                # The key may have been revoked, or the policy changed, while the request was running.
                 if body is not None:
                     self._caller.check_valid()
                 if authorized.refusal is not None:
                     raise authorized.refusal
-                if body is None:
-                    self._reply(batch, None)
-                else:
-                    self._reply(batch, request.reply(body), len(body) - request.size_bytes)
 
-    def _reply(self, batch: Requests, frames: list[bytes] | None, extra_bytes: int = 0) -> None:
-        """Finish the first request of a batch. A reply that is larger than its request can raise ``Overloaded``."""
-        request = batch[0][0]
+                if body is None:
+                    self._complete_first(batch, frames=None)
+                else:
+                    self._complete_first(batch, request.reply(body), len(body) - request.size_bytes)
+
+    # -- sending replies -----------------------------------------------------------------------------------------------
+
+    def _complete_first(self, batch: RequestQueue, frames: list[bytes] | None, extra_bytes: int = 0) -> None:
+        """Remove the first request from a batch, and queue its reply. If ``frames`` is None, no reply is sent.
+
+        ``extra_bytes`` says how much larger the reply is than its request. A larger reply is sent at once if possible.
+        Otherwise, it must hold the extra bytes while it waits, which can raise ``Overloaded``.
+        """
+        request, _ = batch[0]
         size_bytes = request.size_bytes
         if frames and extra_bytes > 0:
             # Do not call ``_flush`` here. It starts further requests, which could extend this batch and block the event
             # loop.
             self._send_replies()
-            if not self._replies and self._connection.try_send(frames):
+            was_sent = not self._replies and self._connection.try_send(frames)
+            if was_sent:
                 frames = None
             else:
-                self._hold(extra_bytes)
+                self._hold_bytes(extra_bytes)
                 size_bytes += extra_bytes
+
         batch.popleft()
         if isinstance(batch, WriteLane):
             self._advance_lane(batch, request)
@@ -383,12 +458,20 @@ class MajordomoSession:
         elif self._next_flush is None:  # The next request may have to wait, and must not delay this reply.
             self._next_flush = self._loop.call_soon(self._flush)
 
+    def _fail_first(self, batch: RequestQueue, error_frames: tuple[bytes, ...]) -> None:
+        request, _ = batch[0]
+        self._complete_first(batch, request.reply(*error_frames))
+
     def _flush(self, pause_s: float = 0.0) -> None:
+        """Send the waiting replies, and start queued requests in the slots that this frees."""
         self._send_replies(pause_s)
         self._start_queued()
 
     def _send_replies(self, pause_s: float = 0.0) -> None:
-        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often."""
+        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often.
+
+        If the socket's queue is full, retry with backoff. ``pause_s`` is the delay that preceded this attempt.
+        """
         if self._next_flush is not None:
             self._next_flush.cancel()
             self._next_flush = None
@@ -401,9 +484,9 @@ class MajordomoSession:
                 break
             self._replies.popleft()
             released_bytes += size_bytes
-            self._running -= 1
+            self._used_slots -= 1
             pause_s = 0.0
-        self._release(released_bytes)
+        self._release_bytes(released_bytes)
 
     async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
         self._caller.check_valid()
@@ -415,20 +498,26 @@ class MajordomoSession:
             raise PeerLost(GONE)
 
     async def _wait_and_send(self, frames: list[bytes], extra_bytes: int) -> None:
-        # A reply that fits into its request's reservation is never replaced by an error.
+        """Send a partial reply when the socket has room. Until then, hold the bytes by which it exceeds its request."""
         if extra_bytes <= 0:
             await self._connection.send(frames)
             return
-        self._hold(extra_bytes)
+        self._hold_bytes(extra_bytes)
         try:
             await self._connection.send(frames)
         finally:
-            self._release(extra_bytes)
+            self._release_bytes(extra_bytes)
+
+    # -- closing -------------------------------------------------------------------------------------------------------
 
     def fail_requests(self) -> None:
         """Answer all requests with an error, because the node shuts down."""
         body = error_body(NotJoined("the gateway's node is shutting down: repeat the request when it has restarted"))
-        cancelled = [batch for task, (_, batch) in self._batches.items() if task.cancel()]
+        cancelled = []
+        for task, (_, batch) in self._batches.items():
+            was_running = task.cancel()
+            if was_running:
+                cancelled.append(batch)
         failed = [request for batch in (*cancelled, self._queue, self._lane_queue) for request, _ in batch]
         self._flush()
         for request in failed:

@@ -52,6 +52,7 @@ class _WorkerCall:
     def __init__(self, on_end: Callable[[], None]) -> None:
         self.is_awaited = True
         self._on_end = on_end
+        # The results are followed by None if the call succeeds, or by its error.
         self._unread: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
         self._unread_bytes = 0
 
@@ -59,9 +60,12 @@ class _WorkerCall:
         if not self.is_awaited:
             return
         self._unread_bytes += len(result) + ITEM_OVERHEAD_BYTES
-        self.is_awaited = self._unread_bytes <= MAX_UNREAD_BYTES
+        if self._unread_bytes <= MAX_UNREAD_BYTES:
+            self._unread.put_nowait(result)
+            return
+        self.is_awaited = False
         text = f"the worker is more than {MAX_UNREAD_BYTES} bytes ahead of its caller: send less, or more slowly"
-        self._unread.put_nowait(result if self.is_awaited else ClientError(text))
+        self._unread.put_nowait(ClientError(text))
 
     def end(self, error: Exception | None = None) -> None:
         self._unread.put_nowait(error)
@@ -84,12 +88,15 @@ class WorkerEndpoint:
         self._caller = caller
         self._connection = connection
         self._tasks = tasks
+        # The envelope and the protocol header of the worker's last message. Each message to it begins with them.
         self._head: tuple[bytes, ...] = ()
-        self._ready: list[bytes] = []
+        # The worker may repeat its READY, but only with these same frames.
+        self._ready_frames: list[bytes] = []
         self._is_stream = False
         self._function: ExternalFunction | None = None
         self._heartbeats: asyncio.TimerHandle | None = None
         self._missed_heartbeats = 0
+        # The unfinished calls, by the *address* that the worker repeats in its replies.
         self._calls: dict[bytes, _WorkerCall] = {}
         self._warn = warn
         self._disconnecting: asyncio.Task[None] | None = None
@@ -99,6 +106,7 @@ class WorkerEndpoint:
         self._head = head
         self._missed_heartbeats = 0
         commands = _COMMANDS[head[-1]]
+        # The first frame must be a single byte, the command's code. Anything else leaves ``command`` None.
         code = frames[0][0] if frames and len(frames[0]) == 1 else 0
         command = commands[code - 1] if 1 <= code <= len(commands) else None
         try:
@@ -127,13 +135,16 @@ class WorkerEndpoint:
         if self._heartbeats is not None:
             self._heartbeats.cancel()
         while self._calls:
-            self._calls.popitem()[1].end(ExternalWorkerLost())
+            _, call = self._calls.popitem()
+            call.end(ExternalWorkerLost())
 
     def _disconnect(self, *error: bytes) -> None:
         """Send DISCONNECT, unless one still waits for its delay or for room in the connection's queue."""
         if self._disconnecting is None or self._disconnecting.done():
             message = self._message("DISCONNECT", *error)
-            if error or not self._connection.try_send(message):
+            # A refusal is never sent at once: see ``REFUSAL_DELAY_S``.
+            was_sent = not error and self._connection.try_send(message)
+            if not was_sent:
                 self._disconnecting = self._tasks.spawn(self._send_later(message), "a ZeroMQ DISCONNECT")
 
     async def _send_later(self, message: list[bytes]) -> None:
@@ -141,11 +152,13 @@ class WorkerEndpoint:
         await self._connection.send(message)
 
     def _message(self, command: str, *frames: bytes) -> list[bytes]:
-        return [*self._head, bytes([_COMMANDS[self._head[-1]].index(command) + 1]), *frames]
+        protocol = self._head[-1]
+        code = _COMMANDS[protocol].index(command) + 1
+        return [*self._head, bytes([code]), *frames]
 
     def _register(self, frames: list[bytes]) -> None:
         if self._function is not None:
-            if frames != self._ready:
+            if frames != self._ready_frames:
                 raise UsageError(f"this socket already serves {self._function.name!r}: use one for each function")
             return
         if not 1 <= len(frames) <= 2:
@@ -160,7 +173,7 @@ class WorkerEndpoint:
             raise UsageError("a stream needs version 2 of Majordomo: use the header 'MDPW02'")
         declared = replace(declared, concurrency=declared.concurrency or 1)
         self._function = ExternalFunction(self._caller, name, declared, self._invoke, self._tasks, self._warn)
-        self._ready = frames
+        self._ready_frames = frames
         self._is_stream = declared.stream
         self._send_heartbeat()
 
@@ -170,11 +183,16 @@ class WorkerEndpoint:
         A busy worker may be unable to send heartbeats, so its silence does not count while callers are waiting for it.
         """
         is_awaited = any(call.is_awaited for call in self._calls.values())
-        if not (is_awaited or (self._calls and self._function is not None and self._function.has_waiting_calls)):
+        if not is_awaited and self._calls and self._function is not None:
+            # The running calls were abandoned, but other callers may be queued behind them.
+            is_awaited = self._function.has_waiting_calls
+        if not is_awaited:
             self._missed_heartbeats += 1
+
+        max_missed = MAX_ABANDONED_HEARTBEATS if self._calls else MAX_MISSED_HEARTBEATS
         if not self._connection.is_open:  # A busy socket reports this late.
             self.close()
-        elif self._missed_heartbeats > (MAX_ABANDONED_HEARTBEATS if self._calls else MAX_MISSED_HEARTBEATS):
+        elif self._missed_heartbeats > max_missed:
             self._warn("it has stopped sending heartbeats")
             self.close()
             self._disconnect()
@@ -183,8 +201,14 @@ class WorkerEndpoint:
             self._heartbeats = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
 
     def _receive_reply(self, frames: list[bytes], *, is_final: bool) -> None:
+        """Handle PARTIAL or FINAL.
+
+        The frames are ``[address, b"", result]``, in which the result is optional. A FINAL can instead report an error
+        with ``[address, b"", ERROR, type, text]``.
+        """
         is_error = is_final and len(frames) == 5 and frames[2] == ERROR
-        if not (is_error or len(frames) in (2, 3)) or frames[1]:
+        has_valid_length = is_error or len(frames) in (2, 3)
+        if not has_valid_length or frames[1] != b"":
             raise UsageError("a reply must have the request's address, an empty frame, and the result in one frame")
         if not (is_final or self._is_stream):
             raise UsageError('PARTIAL is only for streams: declare the function with {"stream": true}')
@@ -192,14 +216,17 @@ class WorkerEndpoint:
         if address not in self._calls:  # The call is from before a restart or a DISCONNECT.
             return
         if is_error:
-            self._calls.pop(address).end(ClientError(b": ".join(body[1:]).decode(errors="replace")[:MAX_ERROR_CHARS]))
+            type_and_text = b": ".join(body[1:]).decode(errors="replace")
+            self._calls.pop(address).end(ClientError(type_and_text[:MAX_ERROR_CHARS]))
             return
-        if any(body) or not (is_final and self._is_stream):
+        only_ends_stream = is_final and self._is_stream and not any(body)
+        if not only_ends_stream:
             self._calls[address].add(b"".join(body))
         if is_final:
             self._calls.pop(address).end()
 
     async def _invoke(self, _: AgentMessage, arguments: bytes, on_end: Callable[[], None]) -> AsyncGenerator[bytes]:
+        """Send a call to the worker, and yield its results. ``on_end`` is called when the worker is free again."""
         # The prefix asks the workers of ``zmesh.patterns`` to report their errors. The rest is random, so that a reply
         # from before a restart matches no new call.
         address = f"zmesh1:{secrets.token_hex(8)}".encode()
