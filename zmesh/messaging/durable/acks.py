@@ -69,7 +69,7 @@ class DurableBatchAcks:
         # Each journal id maps to the node that last used that journal.
         self.senders: dict[bytes, str] = {}
         # Maps a sender's journal id to its open ack, which collects reports and has not been sent yet.
-        self._open: dict[bytes, DurableBatchAck] = {}
+        self._open_acks: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
         self._is_leaving = False
         # While this is set, ``_send_all`` runs in the next tick.
@@ -78,7 +78,7 @@ class DurableBatchAcks:
 
     def forget_senders(self, busy: Iterable[bytes]) -> None:
         """Drop the senders that the registry no longer knows, except those whose journal ids are in ``busy``."""
-        kept = {*busy, *self._open}
+        kept = {*busy, *self._open_acks}
         self.senders = {key: node for key, node in self.senders.items() if key in kept or self._locator.is_known(node)}
 
     def add_stored(self, effect: AckStored) -> None:
@@ -145,33 +145,34 @@ class DurableBatchAcks:
 
     def _ack_for(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
         """The open ack to the owner of a journal. It is sent in the next tick, or after ``OUTCOMES_S``."""
-        if may_wait and not self._open:
+        if may_wait and not self._open_acks:
             self._timer = self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
         elif not may_wait and not self._is_scheduled:
             self._is_scheduled = True
             self._runtime.loop.call_soon(self._send_all)
-        ack = self._open.get(journal_id)
+        ack = self._open_acks.get(journal_id)
         if ack is None:
-            ack = self._open[journal_id] = DurableBatchAck(journal_id)
+            ack = self._open_acks[journal_id] = DurableBatchAck(journal_id)
         return ack
 
     def leave(self) -> None:
         """Send all open acks in the next tick, including deferred acks, and defer no further progress."""
         self._is_leaving = True
-        for journal_id in self._open:
+        # Asking for an ack without ``may_wait`` schedules it for the next tick.
+        for journal_id in self._open_acks:
             self._ack_for(journal_id)
 
     def send_open(self) -> None:
         """Send all open acks now, unless one of them is for this node itself."""
-        if self._runtime.node_id not in map(self.senders.get, self._open):
+        if self._runtime.node_id not in map(self.senders.get, self._open_acks):
             self._send_all()
 
     def _send_all(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        acks = self._open
-        self._open = {}
+        acks = self._open_acks
+        self._open_acks = {}
         self._is_scheduled = False
         for key, last in self._ended_up_to.items():
             acks[key.journal_id].ended.append(SequencePosition(key.to_agent, key.priority, last))
@@ -187,10 +188,11 @@ class DurableBatchAcks:
             self._loopback(ack)
             return
         link = self._link_to(node_id)
+        # An ack passes between nodes, not agents, so the route's other fields are unused.
         route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
         if ack.handled and not self._locator.supports_spans(node_id):
             ack = replace(ack, handled=_one_by_one(ack.handled))
-        for part in _parts(ack):
+        for part in _split_to_fit(ack):
             self._transmit(route, encode_durable(part))
         if ack.acked:
             # Otherwise the ack would wait for the handlers of its messages.
@@ -199,8 +201,9 @@ class DurableBatchAcks:
     def send_letters(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
         """Send reports about dead letters to another node now."""
         route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
-        for at in range(0, len(reports), LETTERS_PER_ACK):
-            self._transmit(route, encode_durable(LetterAck(journal_id, letters=reports[at : at + LETTERS_PER_ACK])))
+        for start in range(0, len(reports), LETTERS_PER_ACK):
+            ack = LetterAck(journal_id, letters=reports[start : start + LETTERS_PER_ACK])
+            self._transmit(route, encode_durable(ack))
 
     def send_bookmarks(self, node_id: str, journal_id: bytes, message: BookmarkMessage) -> None:
         """Send a request about bookmarks, or its answer, to another node now."""
@@ -226,20 +229,23 @@ async def _send_large(route: Route, payload: bytes) -> None:
 def _one_by_one(outcomes: list[DurableOutcome]) -> list[DurableOutcome]:
     """Split each outcome that covers several messages into one per message, for nodes of earlier versions."""
     return [
-        replace(each, number=number, count=1)
-        for each in outcomes
-        for number in range(each.number, each.number + each.count)
+        replace(outcome, number=number, count=1)
+        for outcome in outcomes
+        for number in range(outcome.number, outcome.number + outcome.count)
     ]
 
 
-def _parts(ack: DurableBatchAck) -> list[DurableBatchAck]:
+def _split_to_fit(ack: DurableBatchAck) -> list[DurableBatchAck]:
     """The ack, in several parts if one of its lists would exceed ``MAX_DURABLE_BATCH``."""
     journal_id, *lists = astuple(ack)
     longest = max(map(len, lists))
     if longest <= MAX_DURABLE_BATCH:
         return [ack]
-    starts = range(0, longest, MAX_DURABLE_BATCH)
-    return [DurableBatchAck(journal_id, *(each[at : at + MAX_DURABLE_BATCH] for each in lists)) for at in starts]
+    parts = []
+    for start in range(0, longest, MAX_DURABLE_BATCH):
+        slices = [reports[start : start + MAX_DURABLE_BATCH] for reports in lists]
+        parts.append(DurableBatchAck(journal_id, *slices))
+    return parts
 
 
 class WorkProgress:

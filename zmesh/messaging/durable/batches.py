@@ -38,7 +38,8 @@ MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's l
 DEFAULT_OPTIONS: Final = DurableBatchOptions(at=0, producer_id=UNKNOWN, oldest=0)
 _PAYLOAD: Final = attrgetter("payload")
 
-# ``AgentLocator.may_send`` has this signature.
+# ``AgentLocator.may_send(node_id, from_agent, to_agent, group, is_sealed)`` has this signature.
+# Only False is a refusal. None means that the policy cannot decide yet.
 MaySend = Callable[[str, int, int, str, bool], bool | None]
 
 
@@ -87,9 +88,9 @@ def spans_of(
     if batch.messages:
         yield from _join_records(batch, node_id, wall_ms, may_send, is_own=is_own)
     options = DEFAULT_OPTIONS
-    changes = {each.at: each for each in batch.options}
+    options_by_index = {each.at: each for each in batch.options}
     for at, span in enumerate(batch.spans):
-        options = changes.get(at, options)
+        options = options_by_index.get(at, options)
         stored = stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
         if stored.first == stored.last or _may_share_row(stored, may_send):
             yield stored, span.after
@@ -136,12 +137,14 @@ def stored_span(
 
 def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
     """Whether ``_join_records`` would keep these messages together."""
-    if (span.trace is not None and not has_proof(span)) or span.earlier_attempts:
+    is_traced = span.trace is not None and not has_proof(span)
+    if is_traced or span.earlier_attempts:
         return False
     if span.payload_bytes + RECORD_BYTES * (span.last - span.first) > SPAN_BYTES:
         return False
     senders = span.senders
-    if senders.count(senders[0]) == len(senders):
+    has_one_sender = senders.count(senders[0]) == len(senders)
+    if has_one_sender:
         return True
     if span.message_type >= SEALED or span.origin:
         return False
@@ -158,62 +161,63 @@ def _join_records(
     """Join the records of a batch into spans, with the same results as ``spans_of``."""
     span: StoredSpan | None = None
     # These describe the span being built: its ``after`` number, its free bytes, its TTL and its latest sender.
-    before = room = ttl_ms = sender = 0
+    span_after = room_bytes = ttl_ms = sender = 0
     is_refused = False
     ids: list[str] = []
     options = DEFAULT_OPTIONS
-    changes = {each.at: each for each in batch.options}
+    options_by_index = {each.at: each for each in batch.options}
     for at, message in enumerate(batch.messages):
         number = message.number
         after = message.after
         payload = message.payload
         # A record joins the current span if it has the next number, fits, has the same header, and gets the same
         # decision from the policy.
-        if (
-            span is not None
-            and at not in changes
-            and after == span.last == number - 1
-            and room >= len(payload)
-            and message.to_agent == span.to_agent
-            and message.timestamp == span.timestamp_ms
-            and message.ttl_ms == ttl_ms
-            and message.priority == span.priority
-            and message.message_type == span.message_type
-            and trace_of(message) is None
-            and span.trace is None
-            and message.group == span.group
-            and message.is_reassignable == span.is_reassignable
-            and (
-                message.from_agent == sender
-                or (
-                    span.message_type < SEALED
-                    and not span.origin
-                    and (may_send(node_id, message.from_agent, span.to_agent, span.group, False) is False) == is_refused
-                )
+        can_join = False
+        if span is not None:
+            is_next = after == span.last == number - 1
+            can_join = is_next and at not in options_by_index and room_bytes >= len(payload)
+            can_join = can_join and (
+                message.to_agent == span.to_agent
+                and message.timestamp == span.timestamp_ms
+                and message.ttl_ms == ttl_ms
+                and message.priority == span.priority
+                and message.message_type == span.message_type
+                and trace_of(message) is None
+                and span.trace is None
+                and message.group == span.group
+                and message.is_reassignable == span.is_reassignable
             )
-        ):
+            if can_join and message.from_agent != sender:
+                needs_one_sender = span.message_type >= SEALED or span.origin
+                if needs_one_sender:
+                    can_join = False
+                else:
+                    is_sender_refused = may_send(node_id, message.from_agent, span.to_agent, span.group, False) is False
+                    can_join = is_sender_refused == is_refused
+
+        if span is not None and can_join:
             span.last = number
             span.senders.append(message.from_agent)
             span.payloads.append(payload)  # type: ignore[union-attr]  # the span was made with a list
         else:
             if span is not None:
-                yield from _with_ids(span, ids, before)
-            before = after
+                yield from _with_ids(span, ids, span_after)
+            span_after = after
             ttl_ms = message.ttl_ms
-            room = SPAN_BYTES
+            room_bytes = SPAN_BYTES
             ids = []
             is_sealed = message.message_type >= SEALED
-            options = changes.get(at, options)
+            options = options_by_index.get(at, options)
             span = stored_span(batch, _as_span(message), options, node_id, wall_ms, is_own=is_own)
             is_refused = may_send(span.sender_node, message.from_agent, span.to_agent, span.group, is_sealed) is False
         sender = message.from_agent
         ids.append(message.message_id)
-        room -= len(payload) + RECORD_BYTES
+        room_bytes -= len(payload) + RECORD_BYTES
     if span is not None:
-        yield from _with_ids(span, ids, before)
+        yield from _with_ids(span, ids, span_after)
 
 
-def _with_ids(span: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[StoredSpan, int]]:
+def _with_ids(span: StoredSpan, ids: list[str], span_after: int) -> Iterator[tuple[StoredSpan, int]]:
     """Yield the span whole if its messages have consecutive ids, and otherwise one span per message.
 
     Messages that were reassigned from another agent may not have consecutive ids.
@@ -221,12 +225,12 @@ def _with_ids(span: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[S
     payloads = span.payloads or []
     span.payload_bytes = sum(map(len, payloads))
     if len(ids) == 1 or (not span.earlier_attempts and span.has_ids(ids)):
-        yield span, before
+        yield span, span_after
         return
     for number, message_id in enumerate(ids, span.first):
         span.message_id = message_id
-        yield part_of(span, number, message_id), before
-        before = number
+        yield part_of(span, number, message_id), span_after
+        span_after = number
 
 
 def _as_span(record: DurableRecord) -> DurableSpan:

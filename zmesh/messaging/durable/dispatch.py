@@ -2,6 +2,9 @@
 
 A mailbox treats a durable message like a request: when the handler returns or raises, it sends a reply or a failure.
 ``InboxDispatcher`` receives these in place of a requester.
+
+Messages are dispatched in *spans*. A span is a run of consecutive messages of one *sequence*, which is all messages
+from one sender's journal to one agent at one priority.
 """
 
 from __future__ import annotations
@@ -50,6 +53,10 @@ def _as_outbox(sink: OutcomeSink) -> Outbox:
 class DispatchedSpan(Struct, eq=False):
     """A span of consecutive messages, which its agent's handler gets one after the other.
 
+    ``next`` is a cursor that moves from the span's first message past ``last``. Giving that message to the handler sets
+    ``is_busy``. Its outcome clears ``is_busy``, and either advances ``next`` or sets ``error``. When the dispatcher
+    reports outcomes while the handler is not busy, it sets ``is_over``, and any other messages need a new dispatch.
+
     ``last``, ``counted``, ``next`` and ``reported`` are message numbers in the span's sequence.
     """
 
@@ -87,7 +94,8 @@ class DispatchedSpan(Struct, eq=False):
         senders = stored.senders
         headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
-        for index in range(skipped, skipped + 1 + self.last - span.first):
+        count = self.last - span.first + 1
+        for index in range(skipped, skipped + count):
             if self.is_busy or self.is_over or self.error is not None:
                 return
             if span.expires_at is not None and index > skipped and span.expires_at <= clock():
@@ -100,7 +108,7 @@ class DispatchedSpan(Struct, eq=False):
                 payloads[index],
                 message_type,
                 stored.timestamp_ms,
-                0,
+                0,  # ttl
                 priority,
                 next(ids),
                 stored.encoding,
@@ -160,7 +168,8 @@ class InboxDispatcher:
 
     def _deliver(self, dispatched: DispatchedSpan) -> None:
         stored = dispatched.stored
-        if stored.trace is not None and (headers := headers_for_handler(stored)) is not None:
+        headers = None if stored.trace is None else headers_for_handler(stored)
+        if headers is not None:
             self._runtime.tracing.follow(headers)
         mailbox = self._mailboxes.get(stored.to_agent)
         if mailbox is None:
@@ -168,6 +177,7 @@ class InboxDispatcher:
             dispatched.is_over = True
             self._on_progress(dispatched)
             return
+
         delivery_id = self._next_id
         self._next_id += 1
         self._in_flight[delivery_id] = dispatched
@@ -178,6 +188,7 @@ class InboxDispatcher:
                 self._origins.clear()
             origin = Origin(stored.sender_node, "", stored.group or None, on_progress=self._record_activity)
             self._origins[stored.sender_node, stored.group] = origin
+
         dispatched.origin = origin
         dispatched.began_at = self._runtime.clock()
         messages = dispatched.messages(origin, delivery_id, self._runtime.clock)
@@ -219,7 +230,9 @@ class InboxDispatcher:
         else:
             dispatched.next += 1
             stored = dispatched.stored
-            if payload and MESSAGE_TYPES[stored.message_type] is QUERY and stored.to_agent in self._mailboxes:
+            # Nobody waits for the answer to a durable query, so the answer is dropped.
+            has_answered_query = payload and MESSAGE_TYPES[stored.message_type] is QUERY
+            if has_answered_query and stored.to_agent in self._mailboxes:
                 self._mailboxes[stored.to_agent].report_dropped_answer()
         self._to_report[correlation] = dispatched
         if not self._is_scheduled:
@@ -227,7 +240,8 @@ class InboxDispatcher:
 
     def _record_activity(self, delivery_id: int) -> None:
         """Restart the silence timeout of a handler that has called ``message.progress()``."""
-        if (dispatched := self._in_flight.get(delivery_id)) is not None:
+        dispatched = self._in_flight.get(delivery_id)
+        if dispatched is not None:
             dispatched.seen_at = self._runtime.clock()
 
     def handle_timeout(self, now: float) -> float:

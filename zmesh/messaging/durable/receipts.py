@@ -2,6 +2,8 @@
 
 Receipts exist only in the process that called ``send``. The receipts of a span share one ``SpanProgress``, and
 ``DurableReceipts`` finds it when an ack arrives, even after the messages were renumbered.
+
+A *span* is a run of consecutive messages to one agent. It gets new numbers when it moves to another agent, for example.
 """
 
 from __future__ import annotations
@@ -96,20 +98,20 @@ class SpanProgress:
     def handled(self, number: int) -> asyncio.Future[None]:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
         self._receipts.outcome_awaited()
-        return self._wait(ENDED, number, is_over=False)
+        return self._wait(ENDED, number, has_arrived=False)
 
     def cause_of(self, number: int) -> str:
         """The cause if the message will not be handled, else ""."""
         outcome = self._outcomes.get(number)
         return outcome.cause if isinstance(outcome, MessageFailed) else ""
 
-    def _wait(self, stage: int, number: int, is_over: bool) -> asyncio.Future[None]:
-        """Return a future for one message's arrival at a stage. ``is_over`` means that it has already arrived."""
+    def _wait(self, stage: int, number: int, has_arrived: bool) -> asyncio.Future[None]:
+        """Return a future for one message's arrival at a stage. ``has_arrived`` means that it has already arrived."""
         future: asyncio.Future[None] = self._receipts.loop.create_future()
-        if is_over:
+        if has_arrived:
             future.set_result(None)
         elif number in self._outcomes:
-            _settle(future, self._outcomes[number])
+            _resolve(future, self._outcomes[number])
         else:
             self._waiting[stage][future] = number
         return future
@@ -122,9 +124,9 @@ class SpanProgress:
             self.is_acked = True
             if self.on_outcome is not None:
                 self.on_outcome(self, self.numbers[0], self.numbers[-1], DELIVERED, "")
-        for its_stage in range(stage + 1):
-            waiting = self._waiting[its_stage]
-            self._waiting[its_stage] = {}
+        for passed_stage in range(stage + 1):
+            waiting = self._waiting[passed_stage]
+            self._waiting[passed_stage] = {}
             for future in waiting:
                 if not future.done():
                     future.set_result(None)
@@ -137,7 +139,7 @@ class SpanProgress:
         else:
             for number in range(first, last + 1):
                 self._outcomes[number] = message_failure(f"{self.receipt_prefix}{number:x}", cause, error)
-        self._settle_waiters()
+        self._resolve_waiters()
         if self.on_outcome is not None:
             self.on_outcome(self, first, last, cause, error)
 
@@ -145,22 +147,24 @@ class SpanProgress:
         """End the receipts, because the node leaves and gets no more answers."""
         for number in self.numbers:
             self._outcomes.setdefault(number, error)
-        self._settle_waiters()
+        self._resolve_waiters()
 
-    def _settle_waiters(self) -> None:
+    def _resolve_waiters(self) -> None:
         for stage, waiting in enumerate(self._waiting):
             if waiting:
-                self._waiting[stage] = {future: at for future, at in waiting.items() if at not in self._outcomes}
+                self._waiting[stage] = {
+                    future: number for future, number in waiting.items() if number not in self._outcomes
+                }
                 for future, number in waiting.items():
                     if number in self._outcomes:
-                        _settle(future, self._outcomes[number])
+                        _resolve(future, self._outcomes[number])
 
 
 # The arguments are (progress, first number, last number, outcome, error).
 OnSpanOutcome = Callable[[SpanProgress, int, int, str, str], None]
 
 
-def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
+def _resolve(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
     if future.done():
         return
     if isinstance(outcome, NetworkError):
@@ -223,18 +227,26 @@ class DurableReceipts:
         insort(self._tracked.setdefault(span.sequence, []), TrackedRange(span, moved_by, progress), key=_FIRST)
         self._count += 1
         if self._count > self._prune_at:
-            in_use = {
-                key: [each for each in ranges if each.progress() is not None] for key, ranges in self._tracked.items()
-            }
-            self._tracked = {sequence: ranges for sequence, ranges in in_use.items() if ranges}
-            self._count = sum(map(len, self._tracked.values()))
-            self._prune_at = 2 * self._count + SPARE
+            self._prune()
+
+    def _prune(self) -> None:
+        """Drop the ranges whose receipts have been garbage collected."""
+        remaining = {}
+        for sequence, ranges in self._tracked.items():
+            in_use = [tracked for tracked in ranges if tracked.progress() is not None]
+            if in_use:
+                remaining[sequence] = in_use
+        self._tracked = remaining
+        self._count = sum(map(len, remaining.values()))
+        self._prune_at = 2 * self._count + SPARE
 
     def _find(self, span: SentSpan) -> Iterator[tuple[TrackedRange, SpanProgress]]:
         """Yield the tracked ranges that overlap a span, with their progress, if their receipts are still in use."""
         ranges = self._tracked.get(span.sequence, [])
-        for at in range(max(0, bisect_right(ranges, span.first, key=_FIRST) - 1), len(ranges)):
-            tracked = ranges[at]
+        # Start with the last range that begins at or before the span.
+        start = max(0, bisect_right(ranges, span.first, key=_FIRST) - 1)
+        for index in range(start, len(ranges)):
+            tracked = ranges[index]
             if tracked.first > span.last:
                 return
             progress = tracked.progress()
@@ -248,7 +260,8 @@ class DurableReceipts:
     def move(self, before: SentSpan, span: SentSpan) -> None:
         """Track messages under their new numbers. ``before`` may be only a part of the original span."""
         for tracked, progress in list(self._find(before)):
-            if self.leaving.pop(progress.span, None) is not None:
+            if progress.span in self.leaving:
+                del self.leaving[progress.span]
                 self.leaving[span] = progress
             progress.span = span
             self._track(span, tracked.moved_by + span.last - before.last, progress)
@@ -260,7 +273,8 @@ class DurableReceipts:
 
     def sent(self, span: SentSpan) -> None:
         """Report that a span has left in a batch."""
-        if (progress := self.leaving.pop(span, None)) is not None:
+        progress = self.leaving.pop(span, None)
+        if progress is not None:
             progress.reached(SENT)
 
     def acked(self, span: SentSpan) -> None:
@@ -283,7 +297,8 @@ class DurableReceipts:
         """End all receipts, because the node leaves. The messages stay in the journal."""
         for ranges in self._tracked.values():
             for tracked in ranges:
-                if (progress := tracked.progress()) is not None:
+                progress = tracked.progress()
+                if progress is not None:
                     progress.stop(error)
         self._tracked.clear()
         self.leaving.clear()

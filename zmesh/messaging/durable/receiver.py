@@ -6,6 +6,10 @@ The path of a batch is ``DurableInbox.receive``, the ``Deduplicator``, ``_commit
 A *sequence* is the numbered messages from one sender's journal to one agent at one priority, and a *span* is a run of
 consecutive ones. A *producer* is the process of the sender that numbered a message. A message has *ended* when it needs
 no further attempt: it was handled, expired, moved to another agent, or became a dead letter.
+
+To *count* an attempt means to record it in the journal, so that a message which kills its process is not retried for
+ever. A sender keeps its own copy of a message if the message is *reassignable* to another agent, or if this machine is
+*ephemeral*, and may vanish with its disk. The sender is then told of each attempt, and of the message's end.
 """
 
 from __future__ import annotations
@@ -119,24 +123,34 @@ class Deduplicator:
         for stored, after in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
             stored.follows = self._machine.accepted(sequence)
-            if (self._conflicts or stored.first <= stored.follows) and self._is_in_conflict(sequence, stored, after):
+            may_conflict = self._conflicts or stored.first <= stored.follows
+            has_conflict = may_conflict and self._detect_conflict(sequence, stored, after)
+            if has_conflict:
                 continue
-            new = self._machine.first_new(sequence, stored.first, stored.last, after)
-            if new is not None and new > stored.last and self._is_of_earlier_producer(sequence, stored, batch):
+
+            first_new = self._machine.first_new(sequence, stored.first, stored.last, after)
+            if first_new is None:
+                # Earlier messages are missing, so the span is answered with a report of the gap.
+                checked.append((sequence, None))
+                continue
+            is_duplicate = first_new > stored.last
+            if is_duplicate and self._is_of_earlier_producer(sequence, stored, batch):
                 self._acks.add_duplicates(sequence, min(stored.last, self._machine.last(sequence)))
             else:
-                checked.append((sequence, new))
-            if new is not None:
-                if (stored.is_reassignable or self._progress.is_ephemeral) and new > stored.first:
-                    self._progress.report_ended(sequence)
-                self._runtime.statistics.durable_duplicates += new - stored.first
-                stored.drop_before(new)
-                if new <= stored.last:
-                    fresh.append(stored)
+                checked.append((sequence, first_new))
+
+            duplicate_count = first_new - stored.first
+            sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
+            if sender_has_copy and duplicate_count > 0:
+                self._progress.report_ended(sequence)
+            self._runtime.statistics.durable_duplicates += duplicate_count
+            stored.drop_before(first_new)
+            if not is_duplicate:
+                fresh.append(stored)
         return checked, fresh
 
-    def _is_in_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
-        """Whether a span must wait for new numbers, because its sender has forgotten that it has used these."""
+    def _detect_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
+        """Return whether a span must wait for new numbers. A new conflict is recorded, and reported to the sender."""
         if sequence in self._conflicts and after >= self._conflicts[sequence]:
             return True  # The span follows a conflicting span.
         self._conflicts.pop(sequence, None)
@@ -191,7 +205,7 @@ class DurableInbox:
         # Maps a sequence to its row that waits for earlier messages, which have taken another path.
         self._overtaking: dict[SequenceKey, int] = {}
         self._span_ended = asyncio.Event()
-        self._attempts = attempts
+        self._max_attempts = attempts
         self.table = InboxTable(journal)
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
         rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
@@ -262,7 +276,8 @@ class DurableInbox:
         """Yield (span, number, counted attempt) for each message that a mailbox or a handler still has."""
         for dispatched in self._dispatcher.unfinished():
             for number in range(dispatched.next, dispatched.last + 1):
-                if (attempt := dispatched.stored.attempts.get(number, 0)) > 0:
+                attempt = dispatched.stored.attempts.get(number, 0)
+                if attempt > 0:
                     yield dispatched.stored, number, attempt
 
     # -- storing batches -----------------------------------------------------------------------------------------------
@@ -274,7 +289,9 @@ class DurableInbox:
         for stored in fresh:
             if stored.expires_ms:
                 start_ttl(stored, self._runtime)
-            if stored.origin and node_id != self._runtime.node_id and has_proof(stored):
+            is_forwarded = stored.origin and node_id != self._runtime.node_id
+            if is_forwarded and has_proof(stored):
+                # If the proof is invalid, this attributes the span to the node that has delivered it.
                 check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
@@ -317,7 +334,7 @@ class DurableInbox:
             if stored.earlier_attempts:
                 stored.attempts[stored.first] = stored.earlier_attempts
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
-        admitted = [self._admit(received_span(stored, now, self._runtime), now) for stored in fresh]
+        admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in fresh]
         deliveries = self.machine.stored(now, admitted)
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
         self._apply(self.machine.answers(checked))
@@ -325,9 +342,12 @@ class DurableInbox:
             self._acks.send_open()
         self._apply(deliveries)
 
-    def _admit(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
+    def _expire_if_refused(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
         """Expire a refused span immediately, so that it does not take up space while waiting for its agent."""
-        if self._runtime.access.enforced is not None and self._permitted(span) == (span, False):
+        if self._runtime.access.enforced is None:
+            return span
+        part, may_send = self._policy_decision(span)
+        if may_send is False and part == span:
             self._refused_on_arrival[span.row] = None
             return span._replace(expires_at=now)
         return span
@@ -342,7 +362,8 @@ class DurableInbox:
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process what a sender says or asks about its work items."""
-        if self._acks.senders.setdefault(ack.journal_id, node_id) != node_id:
+        journal_owner = self._acks.senders.setdefault(ack.journal_id, node_id)
+        if journal_owner != node_id:
             return
         now = self._runtime.clock()
         for update in ack.assignments:
@@ -409,14 +430,16 @@ class DurableInbox:
 
     def _deliver(self, effect: DeliverSpan) -> None:
         stored = self.spans.by_row[effect.span.row]
-        part, may_send = self._permitted(effect.span)
+        part, may_send = self._policy_decision(effect.span)
+        is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
+        must_wait_for_journal = effect.must_count_first or stored.payloads is None or is_journal_behind
         if self._locator.has_other_pattern(stored):
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
         elif not may_send:  # The policy may have changed while the messages waited.
-            self._runtime.loop.call_soon(self._not_admitted, effect.span, part, may_send)
+            self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
         elif self.spans.overtaken_by(stored):
             self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
-        elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
+        elif must_wait_for_journal:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
             self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
@@ -441,11 +464,13 @@ class DurableInbox:
         queued behind a span that waits in this method, because the waits could then form a cycle.
         """
         sequence = effect.span.sequence
+
+        def must_wait_for(earlier: StoredSpan) -> bool:
+            waiting_row = self._overtaking.get(sequence._replace(journal_id=earlier.journal_id))
+            return waiting_row is None or waiting_row == earlier.row
+
         self._overtaking[sequence] = stored.row
-        while any(
-            self._overtaking.get(sequence._replace(journal_id=each.journal_id), each.row) == each.row
-            for each in self.spans.overtaken_by(stored)
-        ):
+        while any(map(must_wait_for, self.spans.overtaken_by(stored))):
             self._span_ended.clear()
             await self._span_ended.wait()
         del self._overtaking[sequence]
@@ -462,12 +487,14 @@ class DurableInbox:
         self._progress.report_attempts(stored, counted.first, counted.last, effect.attempt)
         counting = self._updates.count_first(stored, counted, effect.attempt)
         _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
+
+        # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
         has_copy = stored.is_reassignable or self._progress.is_ephemeral
         if effect.must_count_first and has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
-        part, may_send = self._permitted(counted)
+        part, may_send = self._policy_decision(counted)
         if not may_send:  # The policy has changed meanwhile.
-            self._not_admitted(span, part, may_send)
+            self._refuse_or_retry(span, part, may_send)
         elif is_intact:
             self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, counted=part.last))
         else:
@@ -500,12 +527,13 @@ class DurableInbox:
             if not self._is_leaving:
                 self._apply(self.machine.failed(now, span, dispatched.error))
         elif not dispatched.is_over and dispatched.next > dispatched.counted:
+            # The handler has reached a message whose attempt is not counted yet.
             dispatched.counted = dispatched.next
             attempt = dispatched.attempt if dispatched.next == span.first else 1
             self._updates.count(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
-    def _permitted(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
+    def _policy_decision(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
         """Return the longest prefix of a span that gets a single policy decision, and that decision.
 
         The decision is True for allowed, False for refused, and None if it cannot be made yet.
@@ -517,7 +545,7 @@ class DurableInbox:
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
             ]
-        if self._objection_to(stored):
+        if self._forwarding_refusal(stored):
             return span, False
         senders = stored.senders[span.first - stored.first : 1 + span.last - stored.first]
         node_id = stored.sender_node
@@ -527,20 +555,21 @@ class DurableInbox:
             sender: self._locator.may_send(node_id, sender, stored.to_agent, stored.group, is_sealed, certificate)
             for sender in dict.fromkeys(senders)
         }
-        first = decisions[senders[0]]
-        if all(each is first for each in decisions.values()):
-            return span, first
-        differs = next(at for at, sender in enumerate(senders) if decisions[sender] is not first)
-        return span._replace(last=span.first + differs - 1), first
+        decision = decisions[senders[0]]
+        if all(other is decision for other in decisions.values()):
+            return span, decision
+        prefix_length = next(index for index, sender in enumerate(senders) if decisions[sender] is not decision)
+        return span._replace(last=span.first + prefix_length - 1), decision
 
-    def _objection_to(self, stored: StoredSpan) -> str:
+    def _forwarding_refusal(self, stored: StoredSpan) -> str:
         """Why forwarded messages are refused, whatever the policy grants; "" if they are not."""
-        if certificate := certificate_of(stored):
+        certificate = certificate_of(stored)
+        if certificate:
             return self._runtime.access.revocation_of(certificate)
         is_unproven = has_proof(stored) and not ticket_of(stored) and self._runtime.access.enforced is not None
         return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
 
-    def _not_admitted(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
+    def _refuse_or_retry(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
         if may_send is None:
@@ -572,7 +601,8 @@ class DurableInbox:
         self._refused_on_arrival.pop(span.row, None)
         stored = self.spans.by_row[span.row]
         sender = stored.senders[span.first - stored.first]
-        if text := self._objection_to(stored):
+        text = self._forwarding_refusal(stored)
+        if text:
             what = f"publish {stored.group}" if stored.group else f"send agent {stored.to_agent}"
             self._runtime.access.count_refusal(stored.sender_node, what, span.length)
         else:
@@ -580,7 +610,7 @@ class DurableInbox:
         self._record_loss(LossCause.REFUSED, span, text)
         self._report_outcome(span, LossCause.REFUSED, text)
         self._report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
-        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), 0))
+        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
         """Report the messages of a span as lost, because they cannot be given to a handler."""
@@ -600,7 +630,7 @@ class DurableInbox:
     def _end(self, span: ReceivedSpan, failure: FailedAttempts | None = None) -> None:
         """Remove messages that have ended. With a ``failure``, they become dead letters."""
         stored = self.spans.by_row[span.row]
-        if failure is None and stored.attempts.get(span.first, 0) >= self._attempts:
+        if failure is None and stored.attempts.get(span.first, 0) >= self._max_attempts:
             self._has_ended_at_last_attempt = True
         if failure is not None:
             self.letter_expiries.add(stored, self.spans.ids_of(span))
@@ -609,6 +639,8 @@ class DurableInbox:
                 self.reporter.add(stored, range(span.first, span.last + 1), failure)
             elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
                 self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
+
+        # The row, and the memory of its payloads, are released only when all its messages have ended.
         is_over = stored.end(span.first, span.last)
         self.held_bytes -= MESSAGE_BYTES * span.length
         if is_over:
@@ -618,6 +650,7 @@ class DurableInbox:
             self.held_bytes -= stored.payload_bytes
             self._on_room()
         self._updates.ended(stored, span, failure, is_over=is_over)
+
         if stored.is_reassignable or self._progress.is_ephemeral:
             if failure is not None:
                 self._progress.add_dead_letter(span)
@@ -652,7 +685,7 @@ class DurableInbox:
 
     async def dead_letter_unsent(self, message: StoredSpan, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
-        failure = FailedAttempts(text, message.timestamp_ms, 0)
+        failure = FailedAttempts(text, message.timestamp_ms, attempts=0)
         await wait_for_callback(partial(self.table.dead_letter_unsent, message, failure))
         self._runtime.losses.record_durable(
             LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
@@ -674,7 +707,7 @@ class DurableInbox:
         found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now = self._runtime.clock()
         spans = [span for stored in found for span in self._restore(stored, now)]
-        self.record_outcome([stored.message_id for stored in found], 0)
+        self.record_outcome([stored.message_id for stored in found], handled_by=0)
         self._apply(self.machine.readmit(now, spans))
         return len(found)
 
@@ -734,6 +767,7 @@ class DurableInbox:
             silent_s = now - max(dispatched.began_at, dispatched.seen_at)
             if silent_s < for_s or dispatched.next > span.last:
                 continue
-            if not dispatched.is_busy or dispatched.next < span.last or any(self.machine.waiting_spans(span.sequence)):
+            has_unstarted_messages = not dispatched.is_busy or dispatched.next < span.last
+            if has_unstarted_messages or any(self.machine.waiting_spans(span.sequence)):
                 message_id = dispatched.stored.ids()[dispatched.next - dispatched.stored.first]
                 yield span.sequence.to_agent, message_id, silent_s

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import starmap
+from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
@@ -141,13 +141,13 @@ class Recipients:
         self._typed: dict[int, ReportedMember] = {}
         # These members of durable groups are still reported after they are closed, because publishers of earlier
         # versions know a group only by its members.
-        self._kept: dict[int, ReportedMember] = {}
+        self._lasting_members: dict[int, ReportedMember] = {}
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
         self._left: dict[int, dict[str, ReportedMember]] = {}
         self._asked: dict[str, _MembersQuery] = {}
         self._all_asked_at = -1  # The member table had this version at the last ``ask_earlier_nodes``.
-        self._askers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
+        self._listening_publishers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
         self._outdated: dict[str, None] = {}  # These nodes must be asked again, because the policy has changed.
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
@@ -189,7 +189,8 @@ class Recipients:
 
     def keeps_copies(self, sender: str, receiver: str) -> bool:
         nodes = self._registry.table.nodes
-        if sender not in nodes or receiver not in nodes or not is_ephemeral(nodes[receiver].record.certificate):
+        are_both_known = sender in nodes and receiver in nodes
+        if not are_both_known or not is_ephemeral(nodes[receiver].record.certificate):
             return False
         is_supported = nodes[sender].record.is_revision_9 and nodes[receiver].record.is_revision_9
         return is_supported and not is_ephemeral(nodes[sender].record.certificate)
@@ -225,8 +226,10 @@ class Recipients:
         """
         own = self._runtime.node_id
         node_id = self.home_of(to_agent)
-        if node_id is None or node_id == own:
-            return node_id == own
+        if node_id is None:
+            return False
+        if node_id == own:
+            return True
         if has_proof(work) and self.supports_proofs(node_id):
             return True  # That node sees the real sender.
         certificate = certificate_of(work)
@@ -267,9 +270,11 @@ class Recipients:
         heirs = []
         for heir in (*versions, *self._directory.table.split_off(queue)):
             key = heir.pattern, queue.name
-            for members in (self._listed(key), self._members_to_serve(key)):
-                present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
-                if allowed := tuple(one for one in present if self.may_hear(one, *key)):
+            # Prefer the members that are ready, and fall back to any that is present.
+            for members in (self._ready_members(key), self._members_to_serve(key)):
+                present = (member for member in members if self.reachability(member) is Reachability.PRESENT)
+                allowed = tuple(member for member in present if self.may_hear(member, *key))
+                if allowed:
                     heirs.append(heir._replace(members=allowed))
                     break
         return heirs
@@ -280,7 +285,10 @@ class Recipients:
         return [one for one in heir.members if one != from_agent] if heir else []
 
     def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
-        return [one for one in members if one != work.senders[0] and (not work.origin or self.may_forward(work, one))]
+        others = [member for member in members if member != work.senders[0]]
+        if not work.origin:
+            return others
+        return [member for member in others if self.may_forward(work, member)]
 
     def has_other_pattern(self, received: StoredSpan) -> bool:
         typed = self._typed.get(received.to_agent)
@@ -299,7 +307,9 @@ class Recipients:
             members = self._available(target, work.group, work.timestamp_ms, work.senders[0])
             # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
             stored = self._members.get((target.pattern, target.name), ())
-            return [one for one in members if one not in stored or one in self._listed((target.pattern, target.name))]
+            return [
+                one for one in members if one not in stored or one in self._ready_members((target.pattern, target.name))
+            ]
         found: list[int] = []
         with suppress(UnknownAgent):
             capable = self._registry.capable(target.name)
@@ -343,19 +353,26 @@ class Recipients:
         plan = self._plans.get((from_agent, group))
         if plan is None or not self._is_current(plan, nodes):
             plan = await self._make_plan(from_agent, group, nodes)
-        copies = {each[0] if len(each) == 1 else min(each, key=self._work_of): data for each in plan.choices}
+
+        # Choose the receiver of each copy, and set aside the copies that the policy forbids.
+        copies: dict[MemberCopy, bytes] = {}
+        for candidates in plan.choices:
+            chosen = candidates[0] if len(candidates) == 1 else min(candidates, key=self._work_of)
+            copies[chosen] = data
         older = plan.older
         if options.is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
             check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
             older = []
-        unsent = {copy: copies.pop(copy) for copy in list(copies) if copy in plan.forbidden}
+        unsent = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
+        copies = {copy: content for copy, content in copies.items() if copy not in unsent}
         if not (copies or older):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
+
         # Either all copies are stored, or none.
         self._durable.check_room(sum(map(len, copies.values())))
         publish = partial(self._durable.publish, from_agent, group, options)
@@ -367,8 +384,10 @@ class Recipients:
                 commits.append(publish(held, data))
         if unsent:
             commits += starmap(partial(self._durable.dead_letter_unsent, from_agent, group, options), unsent.items())
+
         # ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
+        # The receipt covers only the members' copies, and neither the held copy nor the dead letters.
         receipts: list[Receipt] = results[:count]
         message_id = receipts[0].message_id if receipts else f"{group}:earlier"
         receipt = Receipt(GroupDelivery(receipts), 0, message_id)
@@ -382,7 +401,8 @@ class Recipients:
         self, from_agent: int, group: str, copies: Iterable[MemberCopy], data: bytes
     ) -> Iterator[tuple[MemberCopy, bytes]]:
         """Yield each copy, sealed for its member's node. A copy for a forgotten or revoked node is recorded as lost."""
-        if (sealer := self._runtime.sealer) is None:
+        sealer = self._runtime.sealer
+        if sealer is None:
             raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         for copy in copies:
             to_agent = copy.to_agent
@@ -400,7 +420,8 @@ class Recipients:
             else:
                 yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit for durable messages")
 
-    def _knows_members(self, node_id: str) -> bool:
+    def _reports_members(self, node_id: str) -> bool:
+        """Whether a node's version can report which of its agents are in groups."""
         return node_id == self._runtime.node_id or self._registry.table.supports_policies(node_id)
 
     def _work_of(self, copy: MemberCopy) -> int:
@@ -422,10 +443,11 @@ class Recipients:
         choices = list(self._choices(from_agent, group))
         if len(self._plans) >= MAX_MEMBERS:
             self._plans.clear()
+        candidates = chain.from_iterable(choices)
         plan = self._plans[from_agent, group] = PublishPlan(
             choices,
-            forbidden={one for each in choices for one in each if not self.may_hear(one.to_agent, group, one.target)},
-            older=[node_id for node_id in nodes if not self._knows_members(node_id)],
+            forbidden={copy for copy in candidates if not self.may_hear(copy.to_agent, group, copy.target)},
+            older=[node_id for node_id in nodes if not self._reports_members(node_id)],
             nodes=nodes,
             directory_version=self._directory.table.version,
             made_ms=self._runtime.wall_ms(),
@@ -435,17 +457,24 @@ class Recipients:
     def _choices(self, from_agent: int, group: str) -> Iterator[list[MemberCopy]]:
         """Yield the possible receivers of each copy."""
         keys = self._keys_of(group)
-        plain = (self._members_to_serve((pattern, name)).values() for pattern, name in keys if not name)
-        members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
+        # Each member outside a queue gets a copy of its own.
+        members: dict[int, StoredGroupMember] = {}
+        for pattern, queue_name in keys:
+            if not queue_name:
+                members |= self._members_to_serve((pattern, queue_name))
+        members.pop(from_agent, None)
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
             yield [MemberCopy(agent_id, int(wait_s * MS_PER_S))]
+
+        # Each queue gets one copy.
         served = [(pattern, name) for pattern, name in keys if name and self._members_to_serve((pattern, name))]
         now_ms = self._runtime.wall_ms()
         for queue in self._directory.table.targets(group, served, now_ms):
             target = encode_target(queue)
             key = queue.pattern, queue.name
-            if receivers := self._available(queue, group, now_ms, from_agent):
+            receivers = self._available(queue, group, now_ms, from_agent)
+            if receivers:
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
                 continue
             # No member can take the event now. If the group is durable, or has a member that may receive the event
@@ -462,7 +491,7 @@ class Recipients:
         act = subscription_act(queue)
         return node_id is None or self._runtime.access.may(node_id, act, group, agent_id) is not False
 
-    def _listed(self, key: tuple[str, str]) -> list[int]:
+    def _ready_members(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
         may = self._runtime.access.may
         pattern, _ = key
@@ -485,7 +514,7 @@ class Recipients:
     def _own_members(self) -> Iterator[ReportedMember]:
         for left in self._left.values():
             yield from left.values()
-        for kept in self._kept.values():
+        for kept in self._lasting_members.values():
             record = self._directory.table.records.get((kept.group, kept.queue))
             if record is None or not record.has_ended:
                 yield kept
@@ -503,7 +532,7 @@ class Recipients:
         for pattern, queue in self._registry.queues_of(group):
             for agent_id, node_id, _ in self._registry.members((pattern, queue)):
                 yield node_id
-                if not self._knows_members(node_id):
+                if not self._reports_members(node_id):
                     self._update_members([ReportedMember(pattern, agent_id, queue)])
 
     def _homes(self, group: str) -> Iterator[str]:
@@ -527,23 +556,26 @@ class Recipients:
         now_ms = self._runtime.wall_ms()
         record = self._directory.table.records.get(key)
         ended_ms = record.changed_ms if record is not None and record.has_ended else 0
-        # Refresh the present members. Remove an absent member if it has been away for too long, if its group has ended
-        # since it was last seen, or if it has a random id and no known node.
+
         for agent_id, member in list(members.items()):
             reachability = self.reachability(agent_id)
             age_ms = now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
                 if age_ms > SEEN_MS or member.seen_ms < ended_ms <= now_ms:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
-            elif (
-                age_ms - self._runtime.clock_steps.skipped_ms(self._absence_s * MS_PER_S)
-                > self._absence_s * MS_PER_S + SEEN_MS
-                or member.seen_ms < ended_ms
-                # A disconnected member may return.
-                or (not member.has_fixed_id and self._node_of_member(agent_id) is None)
-            ):
+            elif self._is_gone_for_good(member, age_ms, ended_ms):
                 self._remove(key, agent_id)
         return self._members.get(key, {})
+
+    def _is_gone_for_good(self, member: StoredGroupMember, absent_ms: int, group_ended_ms: int) -> bool:
+        """Whether an absent member needs no more copies. ``group_ended_ms`` is 0 if its group has not ended."""
+        limit_ms = self._absence_s * MS_PER_S
+        if absent_ms - self._runtime.clock_steps.skipped_ms(limit_ms) > limit_ms + SEEN_MS:
+            return True
+        if member.seen_ms < group_ended_ms:
+            return True
+        # A member with a random id can return only if it is merely disconnected.
+        return not member.has_fixed_id and self._node_of_member(member.agent_id) is None
 
     def _node_of_member(self, agent_id: int) -> str | None:
         """Return a member's node, even if the report over the link has arrived before the gossip about the agent."""
@@ -564,7 +596,8 @@ class Recipients:
                     self._remove(other, member.agent_id)
             if member.is_in_directory:
                 continue
-            if not member.is_present or key not in self._members or member.agent_id not in self._members[key]:
+            is_stored = key in self._members and member.agent_id in self._members[key]
+            if not member.is_present or not is_stored:
                 for other in [(group, queue) for group, queue in self._members if group == member.group]:
                     self._remove(other, member.agent_id)  # An agent is in a group directly, or through one queue.
                 if member.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
@@ -579,8 +612,9 @@ class Recipients:
 
     def _remove(self, key: tuple[str, str], agent_id: int) -> None:
         members = self._members[key]
-        if members.pop(agent_id, None) is None:
+        if agent_id not in members:
             return
+        del members[agent_id]
         self._durable.store_members(key, members.values())
         if not members:
             del self._members[key]
@@ -615,7 +649,7 @@ class Recipients:
 
     def _ask(self, node_id: str) -> asyncio.Event | None:
         """An event that is set when the node has answered. None if it cannot be asked now."""
-        if node_id == self._runtime.node_id or not self._knows_members(node_id) or not self.is_up(node_id):
+        if node_id == self._runtime.node_id or not self._reports_members(node_id) or not self.is_up(node_id):
             return None
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
@@ -634,25 +668,25 @@ class Recipients:
         may = self._runtime.access.may
         self._unlisted = {agent_id: (home, until) for agent_id, (home, until) in self._unlisted.items() if now < until}
         for member in report.members:
-            if (
-                member.is_present
-                and len(self._unlisted) < MAX_MEMBERS
-                and self._registry.home_of(member.agent_id) is None
-            ):
+            is_unlisted = member.is_present and self._registry.home_of(member.agent_id) is None
+            if is_unlisted and len(self._unlisted) < MAX_MEMBERS:
                 self._unlisted.setdefault(member.agent_id, (node_id, now + ANNOUNCING_S))
-        self._update_members(
-            member
-            for member in report.members
-            if self._registry.home_of(member.agent_id) in (node_id, None)
-            and not (member.is_present and may(node_id, subscription_act(member.queue), member.group) is False)
-        )
+
+        def is_acceptable(member: ReportedMember) -> bool:
+            if self._registry.home_of(member.agent_id) not in (node_id, None):
+                return False  # A node cannot speak for the agents of another.
+            return not member.is_present or may(node_id, subscription_act(member.queue), member.group) is not False
+
+        self._update_members(filter(is_acceptable, report.members))
         if report.is_last:
             self._asked[node_id].answered.set()
 
     # -- members on this node ------------------------------------------------------------------------------------------
 
     def _receive_question(self, outbox: Outbox, _: AskMembers) -> None:
-        self._askers = {asker: None for asker in self._askers if asker.closed is None} | {outbox: None}
+        self._listening_publishers = {asker: None for asker in self._listening_publishers if asker.closed is None} | {
+            outbox: None
+        }
         members = list(self._own_members())
         for at in range(0, max(1, len(members)), MAX_REPORTED_MEMBERS):
             end = at + MAX_REPORTED_MEMBERS
@@ -668,15 +702,18 @@ class Recipients:
             self._typed.pop(agent.agent_id, None)
         elif typed is not None and is_present:
             member = typed
+
+        # Remember a departure for the publishers that miss this announcement.
         self._left.get(agent.agent_id, {}).pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:
             left = self._left.setdefault(agent.agent_id, {})
             left[group] = member
             if len(left) > MAX_LEFT_GROUPS:
                 del left[next(iter(left))]
+
         if self._is_loaded:
             self._update_members([member])
-        askers = [asker for asker in self._askers if asker.closed is None]
+        askers = [asker for asker in self._listening_publishers if asker.closed is None]
         for asker in askers:
             asker.send_control(MembersReport([member], is_last=False))
         flushes = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
@@ -695,7 +732,7 @@ class Recipients:
         agent_id = agent.agent_id
         queue = queue or ""
         key = group, queue
-        self._kept.pop(agent_id, None)
+        self._lasting_members.pop(agent_id, None)
         # The agent's stored events may be delivered during the following waits, so its pattern must be known now.
         self._typed[agent_id] = ReportedMember(group, agent_id, queue, agent.is_lasting)
         is_in_directory = False
@@ -707,7 +744,7 @@ class Recipients:
         )
         self._typed[agent_id] = member
         if agent.is_lasting:
-            self._kept[agent_id] = member
+            self._lasting_members[agent_id] = member
             # Publishers of earlier versions may still have this agent's id under its former pattern.
             for old in self._directory.table.predecessors([key]):
                 await self.announce_membership(agent, old.pattern, old.queue, is_present=False)
@@ -723,7 +760,7 @@ class Recipients:
         self._left.pop(agent.agent_id, None)
         self._typed.pop(agent.agent_id, None)
         self._directory.end(agent.agent_id)
-        if agent.agent_id in self._kept:
+        if agent.agent_id in self._lasting_members:
             return
         for group, queue in groups:
             await self.announce_membership(agent, group, queue, is_present=False)

@@ -158,6 +158,7 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
+        # Once the journal is open, ``_tick`` runs these periodic checks.
         self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
         self._expiries: StoredExpiries | None = None
         # If batches have arrived but the journal cannot be opened, this says why.
@@ -206,7 +207,7 @@ class DurableMessages:
                     ": send without durable=True",
                 ).with_case("no_journal")
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
-            self._journal, outbox, inbox = await in_thread(self._read, self._storage, on_ephemeral)
+            self._journal, outbox, inbox = await in_thread(self._load_journal, self._storage, on_ephemeral)
             self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
             if not on_ephemeral:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
@@ -215,6 +216,11 @@ class DurableMessages:
                 )
             self.outbox = outbox
             self.inbox = inbox
+        self._start_delivery(outbox, inbox, on_ephemeral)
+        return outbox, inbox
+
+    def _start_delivery(self, outbox: DurableOutbox, inbox: DurableInbox, on_ephemeral: bool) -> None:
+        """Start the timers, and resume the messages of a journal that has just been opened."""
         self._expiries = StoredExpiries(
             self._runtime,
             {outbox.table: outbox.all_stored(), inbox.table: inbox.spans.by_row.values()},
@@ -237,9 +243,11 @@ class DurableMessages:
             )
             outbox.divert = self._forwarder.take
         self._take_pending()
-        return outbox, inbox
 
-    def _read(self, storage: MessageStorage, on_ephemeral: bool) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
+    def _load_journal(
+        self, storage: MessageStorage, on_ephemeral: bool
+    ) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
+        """Open the file, and read both halves. This blocks, so it runs in a thread."""
         journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
         acks = DurableBatchAcks(self._runtime, self.locator, self._link_to, self._receive_own_ack)
         try:
@@ -282,7 +290,7 @@ class DurableMessages:
         """Whether the journal is open, and has no message to send or to deliver. It may have dead letters."""
         if self.outbox is None or self.inbox is None:
             return False
-        return not (self.inbox.spans.by_row or self.outbox.backlogs.all or any(True for _ in self.outbox.all_stored()))
+        return not (self.inbox.spans.by_row or self.outbox.backlogs.all or self.outbox.all_stored())
 
     async def drain_and_transfer(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
@@ -317,8 +325,10 @@ class DurableMessages:
             await self._log_remaining()
 
     async def _log_remaining(self) -> None:
-        if self.outbox is None or self.inbox is None or (reporter := self.inbox.reporter) is None:
+        """Warn of the messages that exist only on this ephemeral machine, if their numbers have changed."""
+        if self.outbox is None or self.inbox is None or self.inbox.reporter is None:
             return
+        reporter = self.inbox.reporter
         received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
         undelivered = self.outbox.count_unstored()
         unhandled = sum(len(span.senders) - span.ended_behind for span in received)
@@ -535,7 +545,8 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            is_question = ack.asked or (isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks))
+            has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
+            is_question = ack.asked or has_letters_or_bookmarks
             if is_question and self._storage is not None and not self._storage.exists():
                 self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
@@ -554,7 +565,8 @@ class DurableMessages:
 
     def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
         if inbox.reporter is not None:
-            if obsolete := inbox.reporter.receive(node_id, ack.journal_id, ack.letters):
+            obsolete = inbox.reporter.receive(node_id, ack.journal_id, ack.letters)
+            if obsolete:
                 self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
         elif self._copies is not None and self.locator.keeps_copies(self._runtime.node_id, node_id):
             self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
@@ -583,6 +595,7 @@ class DurableMessages:
         self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))
 
     def _receive_batch(self, arrived: PendingBatch) -> None:
+        """Pass a batch to the inbox. It waits if the inbox is full or not open, or if earlier batches are waiting."""
         if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
             self.inbox.receive(arrived.node_id, arrived.batch, arrived.release)
             return
@@ -630,9 +643,9 @@ class DurableMessages:
     async def dead_letters(self) -> list[DeadLetter]:
         """The messages that no handler of this node could handle, the oldest first. Raises ``JournalError``."""
         _, inbox = await self._open()
-        return self._listed(await inbox.dead_letters())
+        return self._without_hidden_copies(await inbox.dead_letters())
 
-    def _listed(self, letters: list[DeadLetter]) -> list[DeadLetter]:
+    def _without_hidden_copies(self, letters: list[DeadLetter]) -> list[DeadLetter]:
         """Leave out the copies of dead letters that an ephemeral machine still lists."""
         return [each for each in letters if self._copies is None or not self._copies.is_hidden(each)]
 
@@ -652,7 +665,7 @@ class DurableMessages:
         found = await inbox.letters(numbers)
         sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
-        inbox.record_outcome([letter.message_id for letter in found], 0)
+        inbox.record_outcome([letter.message_id for letter in found], handled_by=0)
         # After a crash before this purge, the other agent may get the messages twice, with the same ids.
         await self.purge(numbers)
         return len(found)
@@ -660,12 +673,14 @@ class DurableMessages:
     async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
         """Send the dead letters that belong in the outbox, unless the policy withholds them from a group's member."""
         found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
-        allowed = {
-            letter: span
-            for letter, spans in zip(letters, found, strict=True)
-            for span in spans
-            if span.node and (not span.group or self.locator.may_hear(span.to_agent, span.group, span.target))
-        }
+        allowed = {}
+        for letter, spans in zip(letters, found, strict=True):
+            for span in spans:
+                # Only an unsent letter names its agent's node.
+                if not span.node:
+                    continue
+                if not span.group or self.locator.may_hear(span.to_agent, span.group, span.target):
+                    allowed[letter] = span
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
         return await self.purge(list(allowed)) if allowed else 0
 
@@ -673,7 +688,7 @@ class DurableMessages:
         self, outbox: DurableOutbox, letter: StoredSpan, to: int | Capability
     ) -> Awaitable[Receipt]:
         if not isinstance(to, Capability):
-            return outbox.resend_dead_letter(letter, to, "")
+            return outbox.resend_dead_letter(letter, to, target="")
         agent_id = self.locator.choose_agent(to, letter.to_agent)
         if agent_id is None:
             where = "" if to.node is None else f" on {to.node!r}"
@@ -682,9 +697,9 @@ class DurableMessages:
 
     async def purge(self, letters: Iterable[int] | None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""
-        doomed = None if letters is None else checked_letters(letters)
+        numbers_to_purge = None if letters is None else checked_letters(letters)
         _, inbox = await self._open()
-        return await (self._copies or inbox).purge(doomed)
+        return await (self._copies or inbox).purge(numbers_to_purge)
 
     # -- reports on messages -------------------------------------------------------------------------------------------
 
@@ -697,11 +712,10 @@ class DurableMessages:
             return self._report_store_error(message_id, self._open_error)
         inbox = self.inbox
         outbox = self.outbox
-        if (
-            is_durable_id(message_id)
-            and outbox.state_of(message_id) is None
-            and await outbox.backlogs.holds(message_id)
-        ):
+
+        # Look along the message's path: a backlog, the outbox, the inbox, and then among the messages that have ended.
+        may_be_in_backlog = is_durable_id(message_id) and outbox.state_of(message_id) is None
+        if may_be_in_backlog and await outbox.backlogs.holds(message_id):
             return waits_at_sender(is_out=False)
         state = outbox.state_of(message_id)
         if state is not None and state is not MessageState.DELIVERED:
@@ -711,13 +725,14 @@ class DurableMessages:
             return waits_at_receiver(*found)
         if state is not None:
             return report_with(state, "delivered to the agent's node; this journal keeps a copy until it is handled")
+
         past = self._report_ended(inbox, message_id)  # Do this before awaiting, while no more messages can end.
         store_error = INBOX_FULL if self._pending else inbox.store_error
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return (
-            dead_letter_report(self._listed(letters), message_id)
+            dead_letter_report(self._without_hidden_copies(letters), message_id)
             or past
             or self._report_store_error(message_id, store_error)
         )
@@ -744,6 +759,8 @@ class DurableMessages:
             return _handled_or_passed_on(handled_by)
         if loss is not None:
             return None
+
+        # No record names the message. Its id shows whether the inbox has had it, and whether this process received it.
         prefix, *numbers = message_id.split(":")
         try:
             to_agent, priority, number = (int(text, 16) for text in numbers)

@@ -4,6 +4,8 @@ A *span* is a run of consecutive messages that share one row of the journal. Its
 payloads, always stays in memory. Payloads are cached up to ``CACHED_BYTES`` per side, and the others are read from the
 journal when they are needed. Deletions are written lazily: if a crash loses one, the message is sent or delivered
 again, which at-least-once delivery allows.
+
+A message has *ended* when it needs no further attempt. A *tick* is one iteration of the event loop.
 """
 
 from __future__ import annotations
@@ -103,7 +105,8 @@ class OutboxSpans:
         """The payloads of the spans that are still here; None if some must be read from the journal."""
         found = {}
         for span in spans:
-            if (stored := self.stored.get(span)) is not None:
+            stored = self.stored.get(span)
+            if stored is not None:
                 if stored.payloads is None:
                     return None
                 found[span] = stored.payloads
@@ -217,8 +220,9 @@ class InboxSpans:
         if len(paths) < 2:
             return []
         oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
-        earlier = (each for each in oldest if each.timestamp_ms < stored.timestamp_ms)
-        return [each for each in earlier if has_proof(each) or has_proof(stored)]
+        earlier = (other for other in oldest if other.timestamp_ms < stored.timestamp_ms)
+        # A span has a proof of its sender only if another node has forwarded it.
+        return [other for other in earlier if has_proof(other) or has_proof(stored)]
 
     def ids_of(self, span: ReceivedSpan) -> list[str]:
         stored = self.by_row[span.row]
@@ -247,14 +251,14 @@ class InboxSpans:
                 break
             if ahead.payloads is None:
                 to_read[ahead.row] = ahead
+
         found = await read_payloads(self.table, list(to_read))
         for row, payloads in found.items():
             ahead = to_read[row]
-            if (
-                ahead.payloads is None
-                and row in self.by_row
-                and (ahead is stored or self._cached_bytes + ahead.payload_bytes <= CACHED_BYTES)
-            ):
+            is_still_needed = ahead.payloads is None and row in self.by_row
+            # The requested span is cached even if that exceeds the limit.
+            may_cache = ahead is stored or self._cached_bytes + ahead.payload_bytes <= CACHED_BYTES
+            if is_still_needed and may_cache:
                 # The row may still begin with messages that have ended.
                 remaining = 1 + ahead.last - ahead.first
                 ahead.payloads = payloads[-remaining:]
@@ -264,7 +268,10 @@ class InboxSpans:
     async def copy_of(self, span: ReceivedSpan) -> StoredSpan | None:
         """The messages of a span with their payloads; None if they are damaged, or have ended meanwhile."""
         stored = self.by_row.get(span.row)
-        if stored is None or not await self.load(span, stored):
+        if stored is None:
+            return None
+        is_intact = await self.load(span, stored)
+        if not is_intact:
             return None
         if stored.payloads is None or span.first < stored.first:
             return None
@@ -291,6 +298,9 @@ class InboxUpdates:
     Messages that have ended are written in one transaction at a time: the next transaction covers everything that ended
     in the meantime. A transaction that fails is repeated before the next, which could otherwise delete a message that
     is not a dead letter yet.
+
+    Ended messages collect in ``_ended``, which becomes ``_writing`` during its transaction. An idle node writes
+    at once. After a write, it *gathers* changes for ``GATHER_S``, unless they are many or include a dead letter.
     """
 
     def __init__(
@@ -320,17 +330,20 @@ class InboxUpdates:
         count = span.length
         self.uncommitted += count
         self._ended.count += count
-        if not is_over and span.first > stored.first:
+        has_ended_out_of_order = not is_over and span.first > stored.first
+        if has_ended_out_of_order:
             # Their row stays, so mark them for the next process to skip.
             for number in range(span.first, span.last + 1):
                 self.count(stored, number, ENDED)
         else:
-            for number in [number for number in stored.attempts if is_over or span.first <= number <= span.last]:
+            obsolete = [number for number in stored.attempts if is_over or span.first <= number <= span.last]
+            for number in obsolete:
                 del stored.attempts[number]
                 self._attempts.pop(stored.row_of(number), None)
                 self._ended.counted.append(stored.row_of(number))
+
         if failure is not None:
-            self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, count - 1))
+            self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, more=count - 1))
         if not is_over:
             self._ended.shortened[stored.row] = stored
         elif failure is None or span.last < stored.last:
@@ -342,7 +355,10 @@ class InboxUpdates:
 
     @property
     def _is_due(self) -> bool:
-        return not self._is_gathering or self._ended.count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
+        """Whether to write the ended messages now, instead of gathering more."""
+        if not self._is_gathering:
+            return True
+        return self._ended.count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
 
     def _stop_gathering(self) -> None:
         self._is_gathering = False
@@ -391,13 +407,14 @@ class InboxUpdates:
         self._is_scheduled = False
         attempts = self._attempts
         self._attempts = {}
-        deletes = self._writing is None and self._ended.count > 0 and (is_urgent or self._is_due)
-        if (attempts or deletes) and not self._is_gathering:
+        can_delete = self._writing is None and self._ended.count > 0
+        must_delete = can_delete and (is_urgent or self._is_due)
+        if (attempts or must_delete) and not self._is_gathering:
             self._is_gathering = True
             self._loop.call_later(GATHER_S, self._stop_gathering)
         if attempts:
             self.table.record_attempts(attempts)
-        if deletes:
+        if must_delete:
             self._is_idle.clear()
             self._writing = self._ended
             self._ended = EndedMessages()

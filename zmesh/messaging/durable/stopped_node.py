@@ -119,22 +119,22 @@ class StoredDeadLetters:
         if to is not None:
             check_agent_id(to)
         outbox = OutboxTable(self._journal)
-        spans = [span for span in outbox.load_now() if to in (None, span.to_agent)]
+        spans = [span for span in outbox.load_now() if to is None or span.to_agent == to]
 
-        def ask(done: Done[int]) -> None:
+        def submit(done: Done[int]) -> None:
             outbox.delete(spans, done)
 
-        wait_for(ask)
+        wait_for(submit)
         purged = sum(len(span.senders) for span in spans)
         target = "waiting messages" if to is None else f"waiting messages to agent {to}"
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
         return purged
 
     def _delete(self, letters: list[int] | None) -> int:
-        def ask(done: Done[int]) -> None:
+        def submit(done: Done[int]) -> None:
             self.inbox.purge(letters, done)
 
-        purged: int = wait_for(ask)
+        purged: int = wait_for(submit)
         return purged
 
     def close(self) -> None:
@@ -160,7 +160,8 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
             return waits_at_sender(is_out=False)
         inbox = InboxTable(journal)
         for span in inbox.load_now():
-            if message_id in (ids := span.ids()):
+            ids = span.ids()
+            if message_id in ids:
                 number = span.first + ids.index(message_id)
                 return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
         return dead_letter_report(wait_for(inbox.dead_letters), message_id)

@@ -6,6 +6,8 @@ are built from the parts in ``storage/`` (docs/design/04-durable-messages.md).
 The journal is an SQLite file. A *sequence* is the numbered messages from one journal to one agent at one priority. Each
 row holds a *span*, which is a run of consecutive messages of a sequence. A *producer* is the process that numbered a
 message.
+
+A row's number is ``sequence id << NUMBER_BITS | number of its last message``. A row's *head* is all but its payloads.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ class SpanTable:
 
         def write(connection: sqlite3.Connection) -> None:
             for row, expires_ms in expiries.items():
-                if (span := self._table.undamaged_span(connection, row)) is not None:
+                span = self._table.undamaged_span(connection, row)
+                if span is not None:
                     span.expires_ms = expires_ms
                     self._table.replace(connection, span)
 
@@ -107,12 +110,12 @@ class OutboxTable(SpanTable):
 
     def append(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages, all or none. In each sequence numbers must ascend, also between calls."""
-        rows = list(map(pack_row, self._number(spans), spans))
+        rows = list(map(pack_row, self._record_numbers(spans), spans))
         self._producers.store(self._table.insert, rows, done)
 
     def move(self, old_rows: Sequence[int], spans: Sequence[StoredSpan], done: Done[None]) -> None:
         """Like ``append``, and delete rows in the same transaction. This also works on a full disk."""
-        rows = list(map(pack_row, self._number(spans), spans))
+        rows = list(map(pack_row, self._record_numbers(spans), spans))
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
             self._table.delete(connection, old_rows)
@@ -128,12 +131,13 @@ class OutboxTable(SpanTable):
 
     def renumber(self, spans: Mapping[int, StoredSpan], done: Done[None]) -> None:
         """Move the messages of rows to the numbers that these spans have, all or none. They need no payloads."""
-        for sequence, span in zip(self._number(list(spans.values())), spans.values(), strict=True):
+        for sequence, span in zip(self._record_numbers(list(spans.values())), spans.values(), strict=True):
             span.row = sequence << NUMBER_BITS | span.last
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
             for row, span in spans.items():
-                if (old := self._table.undamaged_span(connection, row)) is not None:
+                old = self._table.undamaged_span(connection, row)
+                if old is not None:
                     new = replace(old, first=span.first, last=span.last, producer_id=span.producer_id)
                     self._table.delete(connection, [row])
                     self._table.insert(connection, [pack_row(row >> NUMBER_BITS, new)])
@@ -145,7 +149,8 @@ class OutboxTable(SpanTable):
 
         def write(connection: sqlite3.Connection) -> None:
             for row, first in firsts.items():
-                if (span := self._table.undamaged_span(connection, row)) is not None:
+                span = self._table.undamaged_span(connection, row)
+                if span is not None:
                     span.drop_before(first)
                     self._table.replace(connection, span)
 
@@ -156,13 +161,14 @@ class OutboxTable(SpanTable):
 
         def write(connection: sqlite3.Connection) -> None:
             for row, node_id in nodes.items():
-                if (span := self._table.undamaged_span(connection, row)) is not None:
+                span = self._table.undamaged_span(connection, row)
+                if span is not None:
                     span.node = node_id
                     self._table.replace(connection, span)
 
         self.journal.submit(write, None)
 
-    def _number(self, spans: Sequence[StoredSpan]) -> list[int]:
+    def _record_numbers(self, spans: Sequence[StoredSpan]) -> list[int]:
         """Record that the spans' numbers are used. Returns the id of each span's sequence."""
         keys = [_OUTBOX_KEY.pack(span.to_agent, span.priority) for span in spans]
         ids = self._table.ids_of(keys)
@@ -336,7 +342,7 @@ class InboxTable(SpanTable):
         forgotten; each message is identified by the row that it would have by itself. Deleting a span twice is
         harmless. ``done`` gets the number of deleted spans.
         """
-        doomed = [span.row for span in spans]
+        deleted_rows = [span.row for span in spans]
         forgotten = [(row,) for row in counted]
         shorter = [(span.row, span.first) for span in shortened if span.first <= span.last]
         letters = list(new_dead_letters)
@@ -349,10 +355,11 @@ class InboxTable(SpanTable):
             _FORGET_ATTEMPTS.run(connection, forgotten)
             return self._table.delete(connection, rows)
 
-        self.journal.remove(write, doomed, done, may_wait=True)
+        self.journal.remove(write, deleted_rows, done, may_wait=True)
 
     def dead_letter_unsent(self, span: StoredSpan, failure: FailedAttempts, done: Done[int] | None = None) -> None:
         """Store one message of this node as a dead letter, in place of sending it. ``span.node`` must be set."""
+        # The message belongs to no sequence of the inbox, and no sequence has the id 0.
         row = pack_row(0, span)
         self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
 
@@ -471,8 +478,8 @@ class InboxTable(SpanTable):
 
     def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredSpan]:
         letters = [letter for letter in letters if not self._letters.is_unsent(connection, letter)]
-        rows = [row for row in (self._letters.take(connection, letter) for letter in letters) if row is not None]
-        spans = [self._table.put_back(connection, row) for row in rows]
+        rows = [self._letters.take(connection, letter) for letter in letters]
+        spans = [self._table.put_back(connection, row) for row in rows if row is not None]
         for span in spans:
             span.journal_id = self._journal_id_of(span.row)
         return spans

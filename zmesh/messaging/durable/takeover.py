@@ -6,6 +6,8 @@ sender's behalf, by moving it from this node's inbox to its outbox. ``WaitingMes
 wait for an agent after that.
 
 An agent is *served* while the inbox delivers to it. A sender *reclaims* work when it asks this node to give it back.
+
+A *sequence* is the messages from one sender to one agent at one priority, and a *span* is a run of consecutive ones.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ class OrphanedWork:
         self._moving: dict[SequenceKey, None] = {}
         self._check_at = 0.0
         # One takeover moves at most this many spans. The limit shrinks while commits fail.
-        self._at_once = MOVED_AT_ONCE
+        self._max_moved_spans = MOVED_AT_ONCE
 
     def handle_timeout(self, now: float) -> float:
         """Look for orphaned work, and start taking it over. Returns when to call this again."""
@@ -81,18 +83,24 @@ class OrphanedWork:
         for sequence, sender in senders.items():
             is_served = self._inbox.machine.is_served(sequence.to_agent)
             has_sender = self._locator.is_up(sender)
-            if (is_served and has_sender) or not any(self._movable(sequence, is_served=is_served, with_first=True)):
+            if is_served and has_sender:
                 continue
+            if not any(self._movable(sequence, is_served=is_served, with_first=True)):
+                continue
+
             since = self._since[sequence] = before.get(sequence, now)
             if has_sender and sequence not in before:
                 # The sender may have reassigned the work already.
                 self._inbox.work.suspend_and_ask([sequence])
             if now - since < UNATTENDED_S or sequence in self._moving:
                 continue
+
+            # A sender that attends to the sequence reassigns all items itself, except for replayed dead letters.
             is_attended = has_sender and self._is_attended(now, sequence)
             if is_attended and all(span.is_reassignable for span in self._inbox.machine.unended_spans(sequence)):
                 continue
-            if self._suspend(now, sequence):
+            is_suspended = self._try_to_suspend(now, sequence)
+            if is_suspended:
                 self._moving[sequence] = None
                 self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served, only_replayed=is_attended))
         return self._check_at if senders else inf
@@ -104,11 +112,12 @@ class OrphanedWork:
         reclaimed_at = self._inbox.work.reclaimed_at.get(sequence)
         return reclaimed_at is not None and now - reclaimed_at < RECLAIM_S
 
-    def _suspend(self, now: float, sequence: SequenceKey) -> bool:
+    def _try_to_suspend(self, now: float, sequence: SequenceKey) -> bool:
         """Suspend a sequence, unless its agent makes progress."""
         machine = self._inbox.machine
         # Try this even for a closed agent, whose handler may still be running.
-        if self._inbox.work.release(now, sequence) is not None:
+        last_started = self._inbox.work.release(now, sequence)
+        if last_started is not None:
             return True
         return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
 
@@ -160,32 +169,42 @@ class OrphanedWork:
         # Prefer the agents on this node.
         return [one for one in others if self._locator.home_of(one) == self._runtime.node_id] or others
 
+    def _to_take_over(
+        self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool
+    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
+        """Yield the spans to move now, each with the agents that could handle it."""
+        stays_up_to = 0
+        # An item that waits for its next attempt stays with its agent.
+        if is_served:
+            stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
+        for span, workers in self._movable(sequence, is_served=is_served):
+            is_left_to_sender = only_replayed and span.is_reassignable
+            if not is_left_to_sender and span.first > stays_up_to:
+                yield span, workers
+
     async def _take_over(self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool) -> None:
         """Store some work in the outbox, then delete it from the inbox. After a crash in between, both have it."""
-        at_once = self._at_once
+        at_once = self._max_moved_spans
         committed = []
         try:
-            stays_up_to = 0
-            # An item that waits for its next attempt stays with its agent.
-            if is_served:
-                stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
-            movable = self._movable(sequence, is_served=is_served)
-            if only_replayed:
-                movable = ((span, workers) for span, workers in movable if not span.is_reassignable)
-            chosen = list(islice(((span, workers) for span, workers in movable if span.first > stays_up_to), at_once))
+            candidates = self._to_take_over(sequence, is_served=is_served, only_replayed=only_replayed)
+            chosen = list(islice(candidates, at_once))
             copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
-            for _, _, copy in copies:
-                if copy is not None and not is_served:
+
+            storing = {}
+            for span, workers, copy in copies:
+                if copy is None:
+                    continue
+                if not is_served:
                     # The item may have killed a process before its attempt was counted.
                     copy.is_poison_candidate = True
-            storing = {
-                span: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
-                for span, workers, copy in copies
-                if copy is not None
-            }
+                least_busy = min(workers, key=self._outbox.work_of)
+                storing[span] = self._outbox.take_over(copy, least_busy)
             results = await asyncio.gather(*storing.values(), return_exceptions=True)
             committed = [span for span, each in zip(storing, results, strict=True) if not isinstance(each, Exception)]
-            self._at_once = 1 if len(committed) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
+
+            has_failures = len(committed) < len(storing)
+            self._max_moved_spans = 1 if has_failures else min(2 * at_once, MOVED_AT_ONCE)
             if len(committed) == at_once:
                 self._check_at = 0.0  # More work may be waiting, so check again immediately.
                 self._runtime.timers.wake()
@@ -221,6 +240,8 @@ class WaitingMessages:
         of_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
+
+        # Collect what waits for the overdue agents, in memory and in the backlogs of queues.
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
         if state != self._searched_state:  # The search looks at every message, so an idle node does not repeat it.
             self._searched_state = state
@@ -230,21 +251,27 @@ class WaitingMessages:
             if address in overdue:
                 spans, count = waiting.get(address, (backlog.oldest, 0))
                 waiting[address] = spans, count + backlog.count
+
+        # End the problems that are solved, and begin or update the others.
         sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
         for source in self._absent:
             if source not in sources.values():
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
         self._absent = list(sources.values())
         for agent, (spans, count) in waiting.items():
-            reason = _explain(agent, spans, count)
-            has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
-            if self._access.policy is not None and has_foreign_work:
-                reason += ", on this node (unless the policy allows this node to forward such messages)"
-            elif agent in of_inbox and not all(span.target for span in spans):
-                reason += ", on this node (messages that it has received for an id do not move to another node)"
+            reason = _explain(agent, spans, count) + self._where_to_start(spans, is_in_inbox=agent in of_inbox)
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
         self._check_stuck(now)
         return self._check_at if self._since or self._inbox.has_unfinished else inf
+
+    def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
+        """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
+        has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
+        if self._access.policy is not None and has_foreign_work:
+            return ", on this node (unless the policy allows this node to forward such messages)"
+        if is_in_inbox and not all(span.target for span in spans):
+            return ", on this node (messages that it has received for an id do not move to another node)"
+        return ""
 
     def _check_stuck(self, now: float) -> None:
         stuck = {
@@ -271,11 +298,13 @@ class WaitingMessages:
         waiting: dict[int, list[StoredSpan]] = {}
         if received:
             for span in self._inbox.spans.by_row.values():
-                if span.to_agent in received and (span.target or not (span.group and span.expires_ms)):
+                is_expiring_copy = span.group and not span.target and span.expires_ms
+                if span.to_agent in received and not is_expiring_copy:
                     waiting.setdefault(span.to_agent, []).append(span)
         if unsent:
             for span in self._outbox.all_stored():
-                if span.to_agent in unsent and (span.target or not span.group):
+                is_member_copy = span.group and not span.target
+                if span.to_agent in unsent and not is_member_copy:
                     waiting.setdefault(span.to_agent, []).append(span)
         return {
             agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_behind for span in spans))
@@ -285,7 +314,7 @@ class WaitingMessages:
 
 def _source(agent: int, encoded_target: str) -> str:
     """Return the source of a problem. A queue is described by name, because its address is only a hash."""
-    return _remedy(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
+    return _describe_receiver(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
 
 
 def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
@@ -293,7 +322,7 @@ def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     if count > MAX_NAMED:
         ids.append("...")
     targets = dict.fromkeys(span.target for span in spans)
-    remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))
+    remedy = " or ".join(_describe_receiver(agent, target) for target in islice(targets, MAX_NAMED))
     receiver = "their queue group" if agent == address_of(spans[0].target) else f"agent {agent}"
     return (
         f"durable messages on this node are waiting for {receiver}, which is not running ({count:,}: "
@@ -301,7 +330,7 @@ def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     )
 
 
-def _remedy(agent: int, encoded_target: str) -> str:
+def _describe_receiver(agent: int, encoded_target: str) -> str:
     try:
         target = decode_target(encoded_target)
     except msgspec.DecodeError:  # The target is "" if the message was addressed to an agent id.

@@ -185,17 +185,21 @@ class WorkQueue:
             if reachability is Reachability.PRESENT:
                 continue
             ending = self._locator.ending_of(decode_target(encoded))
-            for span in list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE)):
+            not_moving = (span for span in spans if span not in self._moving)
+            for span in list(islice(not_moving, MOVED_AT_ONCE)):
                 stored = self._spans.stored[span]
                 if ending is not None:
                     self._shipper.end_unwanted(span, stored, ending)
                     self.reassigned(span, [span])
                     continue
-                substitute = self._substitute_for(stored) if is_lost or self.is_unsent(span) else None
+
+                may_move = is_lost or self.is_unsent(span)
+                substitute = self._substitute_for(stored) if may_move else None
                 if substitute is None or substitute == agent_id:
                     break  # Later messages must not overtake this span.
                 moves.append((span, substitute))
                 self._backlog.reserve(substitute, span.length)
+
                 # The item may have crashed the node before its attempt was reported. After this node has restarted, all
                 # its items count as sent. So unacknowledged items are suspected only if they are few, which spares a
                 # whole backlog the precautions for poison candidates.
@@ -207,12 +211,15 @@ class WorkQueue:
         """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
         questions: dict[str, dict[OutboxKey, int]] = {}
         for (agent_id, _, _), spans in self._backlog.spans.items():
-            for span in self._to_reclaim(agent_id, next(iter(spans)), next(reversed(spans))):
+            for span in self._to_reclaim(agent_id, oldest=next(iter(spans)), newest=next(reversed(spans))):
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 questions.setdefault(node_id, {})[span.sequence] = span.last
+
+        # Forget the agents that have finished all their work.
         busy = self._backlog.unfinished
         self._slow = {(agent, priority): number for (agent, priority), number in self._slow.items() if agent in busy}
         self._reclaimed = {(agent, priority) for agent, priority in sorted(self._reclaimed) if agent in busy}
+
         for node_id, lasts in questions.items():
             if self._locator.is_up(node_id):
                 self._reclaimed.update(lasts)
@@ -238,18 +245,23 @@ class WorkQueue:
             return None
         slow = released.last
         self._slow[released.to_agent, released.priority] = slow
-        left = min(max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2), MAX_PREFETCH)
+        half_of_work = self._backlog.unfinished[released.to_agent] // 2
+        left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
         # Idle agents are cached, because they stop being idle as soon as they get a span.
         is_idle = cache(lambda agent_id: not self._backlog.work_of(agent_id))
         moves: list[Move] = []
         for span in sorted(self._backlog.spans_of(released.to_agent, released.priority)):
-            if left <= 0:
+            if left_to_move <= 0:
                 break
             stored = self._spans.stored[span]
-            if span in self._moving or not any(self.unfinished_parts(span, slow)) or not may_overtake(stored.target):
+            if span in self._moving:
                 continue
-            left -= span.length
-            if idle := list(filter(is_idle, self._workers_for(stored))):
+            waits_behind_slow_item = any(self.unfinished_parts(span, after=slow))
+            if not waits_behind_slow_item or not may_overtake(stored.target):
+                continue
+            left_to_move -= span.length
+            idle = list(filter(is_idle, self._workers_for(stored)))
+            if idle:
                 other = min(idle, key=self._backlog.work_of)
                 moves.append((span, other))
                 self._backlog.reserve(other, span.length)
@@ -278,9 +290,12 @@ class WorkQueue:
         """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
         target = decode_target(stored.target)
         if isinstance(target, GroupQueue):
+            # The *heirs* are the groups that may take the queue's events: its own, and those that have replaced it.
             heirs = self._locator.heirs(target)
             heir = heir_of(heirs, stored.group, stored.timestamp_ms)
-            if heir and (allowed := self._locator.allowed(stored, heir.members)):
+            allowed = self._locator.allowed(stored, heir.members) if heir else []
+            if allowed:
+                # Claim these members, so that newer events cannot take their room first.
                 self._backlog.awaited.update(allowed)
                 return self._backlog.least_busy(allowed)
             # An event that the present members do not take returns to the backlog, where it holds up no other.
@@ -314,7 +329,10 @@ class WorkQueue:
         stored = self._spans.stored.get(before)
         if stored is None:
             return  # The span has just expired.
-        node_id = "" if self.is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
+        # If the span was sent, the node that may have stored it must be told.
+        node_id = ""
+        if not self.is_unsent(before):
+            node_id = self._locator.home_of(before.to_agent) or stored.node
         self._shipper.receipts.forget(before._replace(first=parts[0].first))
         self.end_parts(before, [(part.first, part.last) for part in parts])
         if node_id:
@@ -374,10 +392,10 @@ class WorkQueue:
     def receive_progress(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process which work items a node has attempted, has ended, or no longer has."""
         for report in ack.attempts:
-            if self._can_report_on(node_id, report.to_agent) or self._has_kept(node_id, report):
+            if self._can_report_on(node_id, report.to_agent) or self._holds_kept_messages(node_id, report):
                 self._receive_attempts(report)
         for position in ack.ended:
-            if self._can_report_on(node_id, position.to_agent) or self._has_kept(node_id, position):
+            if self._can_report_on(node_id, position.to_agent) or self._holds_kept_messages(node_id, position):
                 self.end_up_to(position)
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
@@ -386,7 +404,7 @@ class WorkQueue:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._locator.home_of(agent_id) in (node_id, None)
 
-    def _has_kept(self, node_id: str, report: SequencePosition | SequenceSpan) -> bool:
+    def _holds_kept_messages(self, node_id: str, report: SequencePosition | SequenceSpan) -> bool:
         """Whether a node has a sequence's kept messages. It may finish one after its agent's id has moved."""
         sequence = report.to_agent, report.priority
         return sequence in self._spans.kept and self._assigned.first_node(*sequence) == node_id
@@ -469,21 +487,26 @@ class WorkQueue:
             if sequence in moving:
                 continue
             self._reclaimed.discard(sequence)
-            spans = self._backlog.spans_of(*sequence, position.last)
-            left = ranges_of(part for span in spans for part in self.unfinished_parts(span))
-            known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
-            # Earlier versions ignore ``known``, so ``last`` must not exceed the last number that this journal knows.
-            last = 0
-            if known:
-                _, last_known = known[-1]
-                last = min(position.last, last_known)
-            if len(left) > MAX_DURABLE_BATCH:
-                left = left[:MAX_DURABLE_BATCH]
-                _, last_listed = left[-1]
-                last = min(last, last_listed)
-            updates.append(AssignmentUpdate(*sequence, last, left, known))
+            updates.append(self._assignment_up_to(position))
         if updates:
             self._acks.send(node_id, DurableBatchAck(self._journal_id, assignments=updates))
+
+    def _assignment_up_to(self, position: SequencePosition) -> AssignmentUpdate:
+        """List the ranges of a sequence that are still assigned to its agent, as far as one update can hold them."""
+        sequence = position.to_agent, position.priority
+        spans = self._backlog.spans_of(*sequence, position.last)
+        assigned = ranges_of(part for span in spans for part in self.unfinished_parts(span))
+        producers = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
+        # Earlier versions ignore the producers, so ``last`` must not exceed the last number that this journal knows.
+        last = 0
+        if producers:
+            _, last_known = producers[-1]
+            last = min(position.last, last_known)
+        if len(assigned) > MAX_DURABLE_BATCH:
+            assigned = assigned[:MAX_DURABLE_BATCH]
+            _, last_listed = assigned[-1]
+            last = min(last, last_listed)
+        return AssignmentUpdate(*sequence, last, assigned, producers)
 
 
 # -- at the receiver ---------------------------------------------------------------------------------------------------
@@ -572,7 +595,8 @@ class ReceivedWork:
         """Deliver no more messages of these sequences until their senders have said which are still assigned here."""
         now = self._runtime.clock()
         for sequence in sequences:
-            if self._machine.suspend(now, sequence, SUSPENSION_S):
+            is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
+            if is_suspended:
                 self._suspended[sequence] = now + SUSPENSION_S
                 self._ask_at = now
                 self._runtime.timers.wake()
@@ -605,9 +629,11 @@ class ReceivedWork:
         them.
         """
         producer_id = self._spans.by_row[span.row].producer_id
-        return span.is_reassignable and (
-            producer_id == UNKNOWN or any(known == producer_id and span.last <= last for known, last in update.known)
-        )
+        if not span.is_reassignable:
+            return False
+        if producer_id == UNKNOWN:
+            return True
+        return any(known == producer_id and span.last <= last for known, last in update.known)
 
     # -- answering senders ---------------------------------------------------------------------------------------------
 
@@ -626,6 +652,8 @@ class ReceivedWork:
         unended = self._machine.unended_spans(sequence)
         if unended:
             self.reclaimed_at[sequence] = now
+
+        # Every stored number that is not in one of these ranges is gone.
         here = [(span.first, span.last) for span in unended]
         here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
         here.sort()
@@ -634,10 +662,13 @@ class ReceivedWork:
             for begin, end, is_here in parts_in(first, last, here):
                 if not is_here:
                     self._acks.add_gone(sequence, producer_id, begin, end)
+
         for span in unended:
             stored = self._spans.by_row[span.row]
-            if (attempts := stored.attempts.get(span.first, 0)) > 0:
+            attempts = stored.attempts.get(span.first, 0)
+            if attempts > 0:
                 self._progress.report_attempts(stored, span.first, span.first, attempts)
+
         if self._machine.is_served(sequence.to_agent):
             last_started = self.release(now, sequence)
             if last_started is not None:
@@ -650,16 +681,20 @@ class ReceivedWork:
             return None
         dispatched = self._dispatcher.stalled(now, sequence)
         if dispatched is None:
+            # No handler is slow, but the sequence may still be blocked, as by an item that waits for its next attempt.
             blocked = self._machine.blocked_after(now, sequence, STALLED_S / 2)
-            if blocked is not None and self._machine.suspend(now, sequence, SUSPENSION_S):
-                return blocked
-            return None
+            if blocked is None:
+                return None
+            is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
+            return blocked if is_suspended else None
+
         self._machine.suspend(now, sequence, SUSPENSION_S)
         stored = dispatched.stored
         last_started = dispatched.next if dispatched.is_busy else dispatched.next - 1
         for number in range(last_started + 1, dispatched.last + 1):
             # The attempt was counted in advance, but will not happen now.
-            if (attempt := stored.attempts.get(number, 0)) > 0:
+            attempt = stored.attempts.get(number, 0)
+            if attempt > 0:
                 self._updates.count(stored, number, attempt - 1)
                 self._progress.report_attempts(stored, number, number, attempt - 1)
         self._machine.shorten(dispatched.span, last_started)

@@ -43,6 +43,7 @@ class BroadcastTopic(PublishedTopic):
         return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
 
     def _push(self, frame: HeldFrame, data: bytes) -> None:
+        """Add a sent frame to the history, drop what exceeds its limits, and pass the frame to the spanning trees."""
         history = self._history
         history.append(frame)
         self._history_bytes += len(data)
@@ -72,9 +73,10 @@ class BroadcastTopic(PublishedTopic):
         When a mesh shrinks, its nodes switch from the spanning trees back to PUB/SUB. Such a node counts as a new
         subscriber, but may still need any frame of the history.
         """
-        missing = [each for each in self._history if each.first >= position and now - each.at <= HISTORY_S]
+        missing = [frame for frame in self._history if frame.first >= position and now - frame.at <= HISTORY_S]
         missing = [self._with_age(frame, now) for frame in missing]
         effects = self.machine.receive_repair_request(now, node_id, position, missing)
+        # If the history covers the whole gap, resend from it, whatever the state machine still holds.
         if missing and missing[0].first == position:
             return (SendRepair(node_id, tuple(frame.data for frame in missing)),)
         return effects

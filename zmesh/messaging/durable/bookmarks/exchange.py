@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 from operator import attrgetter
 from typing import Final
 
@@ -23,7 +23,7 @@ from zmesh.registry.registry import Registry
 # Bookmarks are stored on this many nodes, so that one can still answer during a rolling restart.
 TRUSTEES: Final = 3
 REPEAT_S: Final = 1.0  # A request can be lost with its connection, so it is repeated at this interval.
-REQUESTS: Final = 5  # A node that has answered none of this many requests is given up.
+MAX_REQUEST_ATTEMPTS: Final = 5  # A node that has answered none of this many requests is given up.
 
 
 class BookmarkExchange:
@@ -59,8 +59,12 @@ class BookmarkExchange:
         """Choose the trustees, in the same way on every node. Those that are likely to stay up come first."""
 
         def rank(record: NodeRecord) -> tuple[bool, bool, str]:
-            return record.voter_preference != VoterPreference.STAYS, "/" in record.node_id, record.node_id
+            stays_up = record.voter_preference == VoterPreference.STAYS
+            # A machine's main node has the machine's name. Its other nodes are named "machine/name".
+            is_main_node = "/" not in record.node_id
+            return not stays_up, not is_main_node, record.node_id
 
+        # Bookmarks were added in revision 9 of the protocol.
         capable = (record for record in self._registry.records_up() if record.is_revision_9 and not record.client)
         ranked = (record.node_id for record in sorted(capable, key=rank))
         return list(filter(self._locator.may_serve, ranked))[:TRUSTEES]
@@ -69,13 +73,11 @@ class BookmarkExchange:
         """Store this ephemeral node's bookmarks on the trustees. Call this after its handlers have stopped."""
         bookmarks = list(self._inbox.bookmarks())
         trustees = self._trustees()
-        await asyncio.gather(
-            *(
-                self._request(node_id, BookmarkAction.STORE, bookmarks[start : start + MAX_DURABLE_BATCH])
-                for start in range(0, len(bookmarks), MAX_DURABLE_BATCH)
-                for node_id in trustees
-            )
-        )
+        requests = []
+        for start in range(0, len(bookmarks), MAX_DURABLE_BATCH):
+            page = bookmarks[start : start + MAX_DURABLE_BATCH]
+            requests += [self._request(node_id, BookmarkAction.STORE, page) for node_id in trustees]
+        await asyncio.gather(*requests)
 
     async def fetch(self, holder: str, to_agent: int, priority: int, first: int) -> Bookmark | None:
         """Ask how far the ephemeral node ``holder`` has handled this node's messages to one agent at one priority.
@@ -88,7 +90,8 @@ class BookmarkExchange:
         answers = await asyncio.gather(*(self._request(each, BookmarkAction.FETCH, [wanted]) for each in others))
         answers.append(await self._find(wanted))
         # Ignore the bookmarks of an earlier machine with the same name, which never stored message ``first``.
-        found = (each for answer in answers for each in answer if each.node_id == holder and each.stored >= first)
+        bookmarks = chain.from_iterable(answers)
+        found = (bookmark for bookmark in bookmarks if bookmark.node_id == holder and bookmark.stored >= first)
         return max(found, key=attrgetter("ended"), default=None)
 
     async def _request(self, node_id: str, action: BookmarkAction, bookmarks: list[Bookmark]) -> list[Bookmark]:
@@ -97,7 +100,7 @@ class BookmarkExchange:
         answer: asyncio.Future[list[Bookmark]] = self._runtime.loop.create_future()
         self._answers[node_id, request.request_id] = answer
         try:
-            for _ in range(REQUESTS):
+            for _ in range(MAX_REQUEST_ATTEMPTS):
                 if not self._locator.is_up(node_id):
                     break
                 self._acks.send_bookmarks(node_id, self._journal_id, request)

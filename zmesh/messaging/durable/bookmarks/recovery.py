@@ -23,6 +23,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 
 DISCOVERY_S: Final = 0.1  # A node that is still discovering the mesh asks again at this interval.
+# The dead letters that this module makes carry one of these errors.
 FAILED: Final = "the message became a dead letter on the ephemeral node {}, which has logged the error"
 UNKNOWN: Final = (
     "the ephemeral node {} stopped while this node was down, and no other node knows whether it handled the message"
@@ -60,7 +61,7 @@ class KeptRecovery:
         """Begin to recover the sequences that were found to be lost."""
         for sequence in self._kept.lost:
             if sequence not in self._running:
-                self._running[sequence] = self._runtime.tasks.spawn(self._run(sequence))
+                self._running[sequence] = self._runtime.tasks.spawn(self._recover(sequence))
 
     async def finish(self, timeout_s: float) -> None:
         """Before this node leaves, wait briefly for the kept messages to end, because new ones may wait behind them."""
@@ -87,10 +88,11 @@ class KeptRecovery:
         for task in self._running.values():
             task.cancel()
 
-    async def _run(self, sequence: OutboxKey) -> None:
+    async def _recover(self, sequence: OutboxKey) -> None:
         source = "kept messages"
         try:
-            if await self._settle(sequence):
+            may_resend = await self._end_unrepeatable(sequence)
+            if may_resend:
                 self._kept.resend(sequence)
             else:
                 self._kept.postpone(sequence)
@@ -102,7 +104,7 @@ class KeptRecovery:
         finally:
             del self._running[sequence]
 
-    async def _settle(self, sequence: OutboxKey) -> bool:
+    async def _end_unrepeatable(self, sequence: OutboxKey) -> bool:
         """End the messages that must not be sent again. Returns False if it is too early to tell."""
         to_agent, _ = sequence
         holder = self._kept.holder_of(sequence)
@@ -117,6 +119,8 @@ class KeptRecovery:
             await self._copies.make_dead_letters(holder, keys, FAILED.format(holder), attempts=1)
             self._kept.end_up_to(sequence, bookmark.ended)
             return True
+
+        # There is no bookmark, so the decision waits until the agent is on a node again.
         has_successor = self._locator.home_of(to_agent) is not None
         if has_successor and self._kept.is_unobserved(sequence):
             keys = list(self._kept.unfinished(sequence))

@@ -115,28 +115,40 @@ class Forwarder:
         self._locator = locator
         self._link_to = link_to
         self._tickets = count()
+
+        # -- the present server
         # The link to the server, or None while there is no server.
         self._link: Outbox | None = None
         self._server = ""
         # If the link's own counter moves past this value, the server has given up its session with this node.
         self._times_forgotten = 0
+        # While an answer is outstanding, the server is given up at this time. Each answer postpones it.
+        self._answer_deadline = 0.0
+
+        # -- the choice of a server
         # Maps a server to the time until which it is not used.
-        self._avoided: dict[str, float] = {}
-        self._overdue_server = ""  # This server is used again as soon as it answers.
+        self._avoided_until: dict[str, float] = {}
+        self._overdue_server = ""  # This server has missed its deadline. It is used again as soon as it answers.
         # If set, this server is more likely to stay up than the present one.
         self._better_server = ""
         self._declining: set[str] = set()  # These servers have declined messages, so no backlog is moved to them.
-        self._move_at = 0.0  # The present server is not asked to pause before this time.
+        self._next_move_at = 0.0  # The present server is not asked to pause before this time.
         self._is_paused = False  # The present server has agreed to pause.
+
+        # -- the mesh
         self._has_earlier_nodes = False
+        # The next ``_step`` must look for the best server again.
         self._has_mesh_changed = True
-        # The mesh has changed since ``_take_back`` last checked the undelivered spans.
+        # The mesh has changed since ``_recall_for_earlier_nodes`` last checked the undelivered spans.
         self._may_have_new_receivers = False
-        self._queue: deque[ForwardedSpan] = deque()  # These spans are not sent yet.
+
+        # -- the spans, in the order of their stages
+        self._queue: deque[ForwardedSpan] = deque()
         self._unconfirmed: dict[SpanKey, ForwardedSpan] = {}
         self._undelivered: dict[SpanKey, ForwardedSpan] = {}
         self._undelivered_bytes = 0
-        self._answer_by = 0.0
+
+        # -- copies on servers
         # For each former server, these are the tickets to recall when it returns. A confirmed copy is listed under the
         # span's ``_identity``, so that it can be reused. Any other copy is listed under (ticket, 0).
         self._recalls: dict[str, dict[tuple[str, int], str]] = {}
@@ -145,8 +157,11 @@ class Forwarder:
         # For each receiver, this has one example of the spans that were evicted from memory. It is None while the
         # server may have spans that this process knows nothing about.
         self._evicted: dict[object, StoredSpan] | None = None
+
+        # -- the task
         self._is_leaving = False
         self._wakeup = asyncio.Event()
+        # This is set while the task has nothing to do, and the server has confirmed all spans.
         self._is_idle = asyncio.Event()
         self._task = runtime.tasks.supervise("forwarding durable messages", self._run)
 
@@ -168,7 +183,8 @@ class Forwarder:
         is_decided = self._is_idle.is_set() or self._task.done()
         if is_decided and self._link is None:
             return False
-        if (is_decided or submitted.stored.origin) and not self._can_forward(submitted.stored):
+        is_from_other_node = bool(submitted.stored.origin)
+        if (is_decided or is_from_other_node) and not self._can_forward(submitted.stored):
             return False
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
         self._wake()
@@ -186,11 +202,14 @@ class Forwarder:
         if not (must_stay or self._has_earlier_nodes):
             return True
         access = self._runtime.access
-        if self._is_leaving and stored.message_type < SEALED:
+        is_sealed = stored.message_type >= SEALED
+        if self._is_leaving and not is_sealed:
             # This node is leaving, so a message that stays here may be lost. Forward it although the receiver will see
             # the wrong sender, unless the policy would then refuse it.
+            if access.enforced is None:
+                return True
             is_own_event = stored.group and not stored.origin
-            if access.enforced is None or (is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)):
+            if is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group):
                 return True
         return not must_stay and self._are_receivers_up_to_date(stored)
 
@@ -198,22 +217,31 @@ class Forwarder:
         """Whether all possible receivers, present or absent, are known to run version 0.8 or later."""
         table = self._registry.table
         agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
-        if not agents and isinstance(queue := decode_target(stored.target), GroupQueue):
-            served = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
-            return all(node.record.is_revision_8 for node in served)
-        homes = list(filter(None, (self._locator.home_of(one) or table.last_home_of(one) for one in agents)))
+        if not agents:
+            queue = decode_target(stored.target)
+            if isinstance(queue, GroupQueue):
+                # The queue has no member now, so judge by the nodes that used to have one.
+                former = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
+                return all(node.record.is_revision_8 for node in former)
+
+        homes = []
+        for agent_id in agents:
+            home = self._locator.home_of(agent_id) or table.last_home_of(agent_id)
+            if home:
+                homes.append(home)
         return bool(homes) and all(table.nodes[home].record.is_revision_8 for home in homes)
 
     async def finish(self, timeout_s: float) -> None:
         """Hand over everything that waits, because the node leaves. Gives up after ``timeout_s`` without progress."""
         self._is_leaving = True
-        self._avoided.clear()
+        self._avoided_until.clear()
         self.mesh_changed()
         while not self._is_idle.is_set():
-            answer_by = self._answer_by
+            deadline_before = self._answer_deadline
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_idle.wait(), timeout_s)
-            if self._answer_by == answer_by:
+            has_progressed = self._answer_deadline != deadline_before
+            if not has_progressed:
                 return
 
     def close(self, error: NetworkError) -> None:
@@ -234,6 +262,7 @@ class Forwarder:
                 self._give_up_server()
                 continue
             except JournalError as error:
+                # Senders that still wait get the error. Spans whose senders already have receipts are tried again.
                 self._fail(self._queue, error)
                 self._queue = deque(span for span in self._queue if span.progress is None)
                 self._has_mesh_changed = True
@@ -241,7 +270,7 @@ class Forwarder:
                 continue
             if not (self._wakeup.is_set() or self._unconfirmed):
                 self._is_idle.set()
-            await self._wait(bool(self._unconfirmed or self._undelivered or self._avoided))
+            await self._wait(has_deadline=bool(self._unconfirmed or self._undelivered or self._avoided_until))
 
     async def _wait(self, has_deadline: bool) -> None:
         with suppress(TimeoutError):
@@ -251,29 +280,47 @@ class Forwarder:
     async def _step(self) -> None:
         """Choose a server if necessary, send the queue, and recall the copies of former servers that are back."""
         self._check_server()
-        if self._avoided and min(self._avoided.values()) <= self._runtime.clock():
-            self._avoided = {name: until for name, until in self._avoided.items() if until > self._runtime.clock()}
-            self._has_mesh_changed = True
+        if self._avoided_until and min(self._avoided_until.values()) <= self._runtime.clock():
+            self._readmit_avoided_servers()
         if self._has_mesh_changed:
-            self._has_mesh_changed = False
-            is_new = self._link is None
-            self._connect()
-            # A backlog for an earlier version stays here, and is not searched again at each change.
-            if self._link is not None and (is_new or self._is_leaving or not self._has_earlier_nodes):
-                await self._hand_over()
-        await self._take_back()
+            await self._adapt_to_mesh()
+
+        await self._recall_for_earlier_nodes()
         while self._queue:
             await self._process_queue_head()
-            await self._take_back()
+            await self._recall_for_earlier_nodes()
+
         may_move = self._may_move()
         if may_move:
             await self._wait_for_answers()
         if self._link is not None and not self._unconfirmed:
             for server in list(filter(self._locator.is_up, self._recalls)):
-                with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
-                    await self._send_request(self._link_to(server), list(self._recalls.pop(server).values()))
+                await self._recall_copies(server)
             if may_move:
-                await self._leave_fallback(self._link)
+                await self._move_to_better_server(self._link)
+
+    def _readmit_avoided_servers(self) -> None:
+        """Make the servers eligible again that have been avoided for long enough."""
+        clock = self._runtime.clock
+        self._avoided_until = {server: until for server, until in self._avoided_until.items() if until > clock()}
+        self._has_mesh_changed = True
+
+    async def _adapt_to_mesh(self) -> None:
+        """Look for the best server, and forward the messages that wait in this node's journal."""
+        self._has_mesh_changed = False
+        had_no_server = self._link is None
+        self._choose_server()
+        # A backlog for an earlier version stays here, and is not searched again at each change.
+        is_search_useful = had_no_server or self._is_leaving or not self._has_earlier_nodes
+        if self._link is not None and is_search_useful:
+            await self._forward_own_journal()
+
+    async def _recall_copies(self, former_server: str) -> None:
+        """Ask a server that has returned to delete its copies. If that fails, it delivers duplicates with equal ids."""
+        with suppress(PeerLost):
+            link = self._link_to(former_server)
+            tickets = self._recalls.pop(former_server).values()
+            await self._send_request(link, list(tickets))
 
     async def _process_queue_head(self) -> None:
         if self._stays_here(self._queue[0]):
@@ -285,10 +332,10 @@ class Forwarder:
         """Whether to try the move to a better server now."""
         if not self._better_server:
             return False
-        can_move_backlog = self._better_server not in self._declining and self._runtime.clock() >= self._move_at
+        can_move_backlog = self._better_server not in self._declining and self._runtime.clock() >= self._next_move_at
         return can_move_backlog or all(span.is_unreported for span in self._undelivered.values())
 
-    async def _leave_fallback(self, link: Outbox) -> None:
+    async def _move_to_better_server(self, link: Outbox) -> None:
         """Move from the present server to a better one.
 
         If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
@@ -296,7 +343,7 @@ class Forwarder:
         if not all(span.is_unreported for span in self._undelivered.values()):
             ticket = self._new_ticket()
             self._is_paused = False
-            self._move_at = self._runtime.clock() + AVOID_S
+            self._next_move_at = self._runtime.clock() + AVOID_S
             await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
             if not self._is_paused:
                 return
@@ -309,14 +356,16 @@ class Forwarder:
         """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
         return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
 
-    async def _take_back(self) -> None:
+    async def _recall_for_earlier_nodes(self) -> None:
         """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
         if not (self._may_have_new_receivers and self._has_earlier_nodes and self._link is not None):
             return
         self._may_have_new_receivers = False
         await self._wait_for_answers()
-        if self._evicted is None or not all(map(self._can_forward, self._evicted.values())):
+        may_leave_evicted = self._evicted is not None and all(map(self._can_forward, self._evicted.values()))
+        if not may_leave_evicted:
             await self._fetch_copies(self._link)
+
         # Spans with the same receivers get the same decision.
         samples = {_receivers(span.stored): span for span in self._undelivered.values()}
         wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
@@ -341,7 +390,9 @@ class Forwarder:
 
     async def _fetch_copies(self, link: Outbox) -> None:
         """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
-        known = {span.ticket for span in self._undelivered.values()} | {*self._recalls.get(self._server, {}).values()}
+        known = {span.ticket for span in self._undelivered.values()}
+        known.update(self._recalls.get(self._server, {}).values())
+        # ``receive_copies`` fills this list while the request is open.
         copies: list[ForwardedSpan] = []
         await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
         copies = [span for span in copies if span.ticket not in known]
@@ -356,8 +407,10 @@ class Forwarder:
 
     def _queue_again(self, span: ForwardedSpan) -> None:
         """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
-        self._forget(span.key)
-        if self._unconfirmed.pop(span.key, None) is None:
+        self._remove_undelivered(span.key)
+        # An unconfirmed span is still counted.
+        was_unconfirmed = self._unconfirmed.pop(span.key, None) is not None
+        if not was_unconfirmed:
             self._outbox.count_bytes(span.stored.payload_bytes)
         span.is_unreported = False
         self._queue.appendleft(span)
@@ -371,7 +424,7 @@ class Forwarder:
         if self._has_mesh_changed or self._queue:
             self._wakeup.set()
 
-    def _connect(self) -> None:
+    def _choose_server(self) -> None:
         """Choose a server, or note a better one. All nodes of a machine prefer the same ones, also after a restart."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
         self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
@@ -381,11 +434,10 @@ class Forwarder:
 
         def rank(record: NodeRecord) -> tuple[object, ...]:
             # The node with the machine's name is the most likely to keep running.
-            return (
-                tiers[machine_of(record.node_id)],
-                "/" in record.node_id,
-                crc32(f"{machine} {record.node_id}".encode()),
-            )
+            is_main_node = "/" not in record.node_id
+            # Rendezvous hashing spreads the ephemeral machines over servers of equal rank.
+            tie_breaker = crc32(f"{machine} {record.node_id}".encode())
+            return tiers[machine_of(record.node_id)], not is_main_node, tie_breaker
 
         best = min(filter(self._can_serve, records), key=rank, default=None)
         self._better_server = ""
@@ -396,12 +448,12 @@ class Forwarder:
             self._link = self._link_to(best.node_id)
             self._times_forgotten = self._link.times_forgotten
             self._may_have_new_receivers = True
-            self._move_at = 0.0
+            self._next_move_at = 0.0
         elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
             self._better_server = best.node_id
 
     def _can_serve(self, record: NodeRecord) -> bool:
-        is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
+        is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided_until
         return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
 
     def _check_server(self) -> None:
@@ -409,8 +461,9 @@ class Forwarder:
         link = self._link
         if link is None:
             return
-        if (self._unconfirmed or self._open_requests) and self._runtime.clock() > self._answer_by:
-            self._avoided[self._server] = self._runtime.clock() + AVOID_S
+        awaits_answer = self._unconfirmed or self._open_requests
+        if awaits_answer and self._runtime.clock() > self._answer_deadline:
+            self._avoided_until[self._server] = self._runtime.clock() + AVOID_S
             self._overdue_server = self._server
         is_open = link.closed is None and link.times_forgotten == self._times_forgotten
         node = self._registry.table.nodes.get(self._server)
@@ -418,7 +471,7 @@ class Forwarder:
             raise PeerLost(f"node {self._server} stores no more durable messages for this node")
 
     def _renew_deadline(self) -> None:
-        self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+        self._answer_deadline = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
 
     def _give_up_server(self) -> None:
         """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
@@ -428,10 +481,12 @@ class Forwarder:
             span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests
         ]
         recalls |= {_identity(span.stored): span.ticket for span in confirmed if not span.is_unreported}
+
         # The server may or may not have the following copies, so they can only be recalled.
         being_recalled = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
         uncertain = *self._unconfirmed.values(), *being_recalled
         recalls |= {(span.ticket, 0): span.ticket for span in uncertain}
+
         # Spans without progress reports are not sent again, because they may have been delivered long ago.
         left_with_server = {span: None for span in confirmed if span.is_unreported}
         for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
@@ -445,7 +500,7 @@ class Forwarder:
         self._link = None
         self._has_mesh_changed = True
 
-    async def _hand_over(self) -> None:
+    async def _forward_own_journal(self) -> None:
         """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
 
         def is_wanted(stored: StoredSpan) -> bool:
@@ -475,16 +530,15 @@ class Forwarder:
         if not self._unconfirmed:
             self._renew_deadline()
         room = BATCH_BYTES
-        while queue and (queue[0].cost_bytes <= room or not batch.spans) and not self._stays_here(queue[0]):
+        while queue:
+            is_batch_full = queue[0].cost_bytes > room and batch.spans
+            if is_batch_full or self._stays_here(queue[0]):
+                break
             span = queue.popleft()
             stored = span.stored
             # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
             if _identity(stored) in recalls and not self._outbox.receipts.is_tracked(sent_span(stored)):
-                span.ticket = recalls.pop(_identity(stored))
-                self._release(span)
-                span.is_unreported = True
-                span.is_in_journal = False
-                self._keep(span)
+                self._reuse_copy(span, ticket=recalls.pop(_identity(stored)))
                 continue
             room -= span.cost_bytes
             span.ticket = self._new_ticket()
@@ -494,11 +548,18 @@ class Forwarder:
         if batch.spans and self._link is not None:
             await transmit(self._runtime, self._link, batch)
 
+    def _reuse_copy(self, span: ForwardedSpan, ticket: str) -> None:
+        """Leave a span's delivery to the copy that the server already has, instead of sending the span again."""
+        span.ticket = ticket
+        self._release_bytes(span)
+        span.is_unreported = True
+        span.is_in_journal = False
+        self._add_undelivered(span)
+
     async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
         for start in range(0, len(tickets), MAX_DURABLE_BATCH):
-            await transmit(
-                self._runtime, link, self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
-            )
+            request = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
+            await transmit(self._runtime, link, request)
 
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
@@ -506,8 +567,8 @@ class Forwarder:
         await asyncio.gather(*(self._outbox.adopt(span.stored, has_receipts=True) for span in spans))
         for span in spans:
             self._queue.popleft()
-            self._release(span)
-            _confirm(span)
+            self._release_bytes(span)
+            _give_receipts(span)
 
     # -- the server's reports ------------------------------------------------------------------------------------------
 
@@ -515,7 +576,7 @@ class Forwarder:
         """Process a server's reports. The outbox passes on those about messages that have ended to their receipts."""
         if node_id == self._overdue_server:
             self._overdue_server = ""
-            self._avoided.pop(node_id, None)
+            self._avoided_until.pop(node_id, None)
             self.mesh_changed()
         if node_id != self._server or self._link is None:
             return
@@ -523,22 +584,25 @@ class Forwarder:
             key = report.to_agent, report.priority, report.number
             if report.outcome == DECLINED:
                 self._declining.add(node_id)
-                self._avoided[node_id] = self._runtime.clock() + AVOID_S
+                self._avoided_until[node_id] = self._runtime.clock() + AVOID_S
                 self._wake()
             elif report.outcome in (RETURNED, KEPT, PAUSED):
                 self._request_answered(report)
             elif report.outcome != STORED:
-                self._forget(key)
-            elif node_id not in self._avoided and (span := self._unconfirmed.pop(key, None)) is not None:
-                _confirm(span)
+                # The span has reached its receiver's node, or has ended.
+                self._remove_undelivered(key)
+            elif node_id not in self._avoided_until and key in self._unconfirmed:
+                span = self._unconfirmed.pop(key)
+                _give_receipts(span)
                 self._renew_deadline()
-                self._keep(span)
+                self._add_undelivered(span)
                 if report.to_agent == HELD:
-                    self._forget(key)
+                    # The server does not track events that are held for unknown groups (``groups/held.py``).
+                    self._remove_undelivered(key)
                 if not self._unconfirmed:
                     self._wakeup.set()
 
-    def _keep(self, span: ForwardedSpan) -> None:
+    def _add_undelivered(self, span: ForwardedSpan) -> None:
         self._undelivered[span.key] = span
         self._undelivered_bytes += span.cost_bytes
         self._evict()
@@ -547,10 +611,10 @@ class Forwarder:
         """Drop the oldest undelivered spans from memory while they exceed the window. The server still has them."""
         while self._undelivered_bytes > WINDOW_BYTES:
             span = next(iter(self._undelivered.values()))
-            self._move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
+            self._next_move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
             if self._evicted is not None:
                 self._evicted[span.stored.target or span.stored.to_agent] = structs.replace(span.stored, payloads=None)
-            self._forget(span.key)
+            self._remove_undelivered(span.key)
 
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
@@ -578,12 +642,13 @@ class Forwarder:
         self._renew_deadline()
         self._wakeup.set()
 
-    def _forget(self, key: SpanKey) -> None:
-        if (span := self._undelivered.pop(key, None)) is not None:
+    def _remove_undelivered(self, key: SpanKey) -> None:
+        span = self._undelivered.pop(key, None)
+        if span is not None:
             self._undelivered_bytes -= span.cost_bytes
-            self._release(span)
+            self._release_bytes(span)
 
-    def _release(self, span: ForwardedSpan) -> None:
+    def _release_bytes(self, span: ForwardedSpan) -> None:
         """Stop counting a span's payloads against the outbox's limit."""
         if not (span.is_in_journal or span.is_unreported):
             self._outbox.count_bytes(-span.stored.payload_bytes)
@@ -592,7 +657,7 @@ class Forwarder:
         """Fail the spans whose senders still wait."""
         for span in spans:
             if span.progress is not None:
-                self._release(span)
+                self._release_bytes(span)
                 for future in span.futures:
                     if not future.done():
                         future.set_exception(type(error)(*error.args))
@@ -604,7 +669,10 @@ def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
     Raft voters are preferred, because the mesh already depends on them.
     """
     preference = record.voter_preference
-    return preference == VoterPreference.NO_VOTE, preference != VoterPreference.STAYS, record.strong is StrongPart.NONE
+    refuses_to_vote = preference == VoterPreference.NO_VOTE
+    may_leave = preference != VoterPreference.STAYS
+    has_no_raft_replica = record.strong is StrongPart.NONE
+    return refuses_to_vote, may_leave, has_no_raft_replica
 
 
 def _identity(stored: StoredSpan) -> tuple[str, int]:
@@ -613,10 +681,11 @@ def _identity(stored: StoredSpan) -> tuple[str, int]:
 
 
 def _receivers(stored: StoredSpan) -> tuple[object, ...]:
+    """Return a key that is equal for spans that the same agents may receive."""
     return stored.target or stored.to_agent, stored.group
 
 
-def _confirm(span: ForwardedSpan) -> None:
+def _give_receipts(span: ForwardedSpan) -> None:
     if span.progress is not None:
         span.progress.give_receipts(span.futures)
     span.progress = None

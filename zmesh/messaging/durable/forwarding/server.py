@@ -1,4 +1,8 @@
-"""``ForwardingServer``: stores and delivers the durable messages of ephemeral machines."""
+"""``ForwardingServer``: stores and delivers the durable messages of ephemeral machines.
+
+Messages are stored in *spans*, which are runs of consecutive messages to one agent. A *ticket* is the sender's name for
+a span or a request. To *recall* a span means to have the server delete it, because the sender delivers it another way.
+"""
 
 from __future__ import annotations
 
@@ -64,17 +68,22 @@ class ForwardingServer:
         wall_ms = self._runtime.wall_ms()
         pairs = zip(batch.spans, batch.options, strict=True)
         spans = [stored_span(batch, span, options, node_id, wall_ms, is_own=False) for span, options in pairs]
+
+        # The batch is stored or declined as a whole.
         outcome = DECLINED
         if outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
             with suppress(JournalError, DecodeError):
                 if all(map(self._is_acceptable, spans)):
                     await self._commit(link, batch, outbox, spans)
                     outcome = STORED
-        reports = [DurableOutcome(each.to_agent, each.priority, each.first, outcome) for each in spans]
+
+        reports = [DurableOutcome(span.to_agent, span.priority, span.first, outcome) for span in spans]
         if reports and link.closed is None:
             answer = encode_durable(DurableBatchAck(batch.journal_id, handled=reports))
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
+
+        # This field carries the tickets of every kind of request, and not only those of a recall.
         if batch.recalled:
             await self._answer_request(link, batch, batch.recalled, outbox)
 
@@ -83,8 +92,7 @@ class ForwardingServer:
     ) -> None:
         """Carry out a ``ServerRequest``: send copies of the sender's spans, pause, or delete recalled spans.
 
-        A *ticket* is the sender's name for a span or a request. The prefix of the first ticket says which request this
-        is.
+        The prefix of the first ticket says which request this is.
         """
         node_id = link.origin.node_id
         request = ServerRequest.of(tickets[0])
@@ -102,19 +110,22 @@ class ForwardingServer:
                 self._pauses[node_id] = asyncio.Event()
                 self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, tickets[0], outbox))
         else:
-            if node_id in self._pauses:
-                self._pauses[node_id].set()
-            removed = await _recall(outbox, node_id, set(tickets))
-            reports = []
-            for ticket in tickets:
-                outcome = RETURNED if ticket in removed else KEPT
-                # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
-                reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
-            outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
+            await self._answer_recall(node_id, batch.journal_id, tickets, outbox)
+
+    async def _answer_recall(self, node_id: str, journal_id: bytes, tickets: list[str], outbox: DurableOutbox) -> None:
+        """End the sender's pause, delete the recalled spans, and report for each ticket whether it was deleted."""
+        if node_id in self._pauses:
+            self._pauses[node_id].set()
+        removed = await _recall(outbox, node_id, set(tickets))
+        reports = []
+        for ticket in tickets:
+            outcome = RETURNED if ticket in removed else KEPT
+            # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
+            reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
+        outbox.acks.send(node_id, DurableBatchAck(journal_id, handled=reports))
 
     async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
-        """Stop assigning messages while a sender moves its own to another server, so that only one server delivers
-        them.
+        """Stop assigning messages while a sender moves to another server, so that none is delivered by both.
 
         The answer is ``PAUSED``, or ``KEPT`` to refuse. The pause ends with the sender's next recall, or after a
         timeout.
@@ -124,7 +135,7 @@ class ForwardingServer:
             # The answer must not overtake the reports about messages that were delivered.
             outbox.acks.senders.setdefault(journal_id, node_id)
             placeholder = ReceivedSpan(SequenceKey(journal_id, to_agent=0, priority=0), first=1, last=1)
-            outbox.acks.add_outcome(placeholder, outcome, ticket, 0, may_wait=False)
+            outbox.acks.add_outcome(placeholder, outcome, error=ticket, producer_id=0, may_wait=False)
 
         try:
             if not any(link.origin.node_id == node_id and spans for link, spans in self._watched.items()):
@@ -147,14 +158,15 @@ class ForwardingServer:
         def is_wanted(span: StoredSpan) -> bool:
             return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
 
-        async def send(spans: deque[StoredSpan]) -> None:
+        async def send_one_batch(spans: deque[StoredSpan]) -> None:
             batch = structs.replace(request, options=[], spans=[])
             room = BATCH_BYTES
             while spans and (cost_of(spans[0]) <= room or not batch.spans):
                 stored = spans.popleft()
                 room -= cost_of(stored)
                 add_span(batch, stored, node_id, stored.trace, self._runtime)
-            if not await transmit(self._runtime, link, batch):
+            was_sent = await transmit(self._runtime, link, batch)
+            if not was_sent:
                 raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
 
         # Check first whether the node has any spans here. ``holding`` delays all assignments, and most nodes that ask
@@ -166,7 +178,7 @@ class ForwardingServer:
                     queue = deque(spans)
                     while queue:
                         outbox.postpone_earlier_versions()
-                        await send(queue)
+                        await send_one_batch(queue)
 
     def _is_acceptable(self, span: StoredSpan) -> bool:
         """Whether to store a span.

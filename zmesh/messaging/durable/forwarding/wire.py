@@ -61,11 +61,11 @@ def cost_of(stored: StoredSpan) -> int:
 
 
 async def with_payloads(table: OutboxTable, rows: list[StoredSpan]) -> AsyncIterator[list[StoredSpan]]:
-    """Read the rows a few at a time. Raises ``JournalError``."""
+    """Yield the rows with their payloads, a page at a time. Damaged rows are left out. Raises ``JournalError``."""
     for start in range(0, len(rows), MOVED_AT_ONCE):
-        some = rows[start : start + MOVED_AT_ONCE]
-        payloads = await read_payloads(table, [each.row for each in some])
-        yield [each.part(each.first, each.last, payloads[each.row]) for each in some if each.row in payloads]
+        page = rows[start : start + MOVED_AT_ONCE]
+        payloads = await read_payloads(table, [span.row for span in page])
+        yield [span.part(span.first, span.last, payloads[span.row]) for span in page if span.row in payloads]
 
 
 def add_span(
@@ -102,6 +102,7 @@ def add_span(
 
 async def transmit(runtime: NodeRuntime, link: Outbox, batch: ForwardedBatch) -> bool:
     """Send a batch. Returns False if the link has had no room for too long. Raises ``PeerLost``."""
+    # A batch passes between nodes, not agents, so the route's other fields are unused.
     route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
     payload = encode_durable(batch)
     with suppress(TimeoutError):

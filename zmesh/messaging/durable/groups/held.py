@@ -34,18 +34,20 @@ class HeldEvents:
 
     A publisher in a minority partition must keep working, but a group may exist that it has never heard of. The extra
     copy names the queues that have got the event. When the mesh is back, every other group that had begun by then gets
-    the event too, and the copy is deleted.
+    the event too, and the copy is deleted. Until then, it waits in the outbox under the made-up agent id ``HELD``.
     """
 
     def __init__(self, runtime: NodeRuntime, directory: GroupDirectory, durable: DurableMessages) -> None:
         self._runtime = runtime
         self._directory = directory
         self._durable = durable
+        # This is set by the first event that is published while the node is cut off, and cleared by ``_release``.
         self._is_holding = False
+        # The task of ``_release`` is running.
         self._is_releasing = False
         # Counts the events that could not be held. The key is (sender, topic, queues that have got them), and the value
         # is (count, time of the last one).
-        self._unheld: dict[tuple[int, str, tuple[Key, ...]], tuple[int, int]] = {}
+        self._not_held: dict[tuple[int, str, tuple[Key, ...]], tuple[int, int]] = {}
 
     def copy_for_later(self, from_agent: int, topic: str, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
         """Return the extra copy to hold for an event, or None if none is needed or there is no room.
@@ -57,7 +59,7 @@ class HeldEvents:
         self._is_holding = True
         self.release_later()
         targets = (decode_target(copy.target) for copy in copies if copy.target)
-        served = tuple((each.pattern, each.name) for each in targets if isinstance(each, GroupQueue))
+        served = tuple((target.pattern, target.name) for target in targets if isinstance(target, GroupQueue))
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
             # Report an incident instead of raising. An exception would keep the event from the known groups too, and
             # would stop a program that runs in a minority partition.
@@ -67,11 +69,11 @@ class HeldEvents:
                 "for the machines that are gone"
             )
             self._runtime.incidents.begin(IncidentKind.GROUPS_CUT_OFF, source=SOURCE, reason=reason)
-            count, _ = self._unheld.get((from_agent, topic, served), (0, 0))
-            if count or len(self._unheld) < MAX_HELD:
-                self._unheld[from_agent, topic, served] = count + 1, self._runtime.wall_ms()
+            count, _ = self._not_held.get((from_agent, topic, served), (0, 0))
+            if count or len(self._not_held) < MAX_HELD:
+                self._not_held[from_agent, topic, served] = count + 1, self._runtime.wall_ms()
             return None
-        return MemberCopy(HELD, target=encode_target(GroupQueue("", "", except_for=served)))
+        return MemberCopy(HELD, target=encode_target(GroupQueue(pattern="", name="", except_for=served)))
 
     def release_later(self) -> None:
         """Distribute the held events as soon as that is possible."""
@@ -93,11 +95,11 @@ class HeldEvents:
 
     def _record_losses(self) -> None:
         """Record the events that could not be held as lost, if a group turns out to have missed them."""
-        for (sender, topic, served), (count, last_ms) in self._unheld.items():
+        for (sender, topic, served), (count, last_ms) in self._not_held.items():
             for queue in self._directory.table.missed(topic, served, last_ms + CLOCK_SKEW_MS):
                 detail = f"the durable queue group {queue.name!r} of {queue.pattern!r} was unknown during a partition"
                 self._runtime.losses.record(LossCause.OVERFLOW, f"{topic}:", 0, count, detail=detail, from_agent=sender)
-        self._unheld = {}
+        self._not_held = {}
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:
         """Return the encoded targets of the queue groups that should have got these held events, but did not."""

@@ -89,8 +89,9 @@ class GroupQuorum:
         self._members_digest = 0
         # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
         self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
-        if self._known != KnownMesh():
-            self._lose()
+        remembers_mesh = self._known != KnownMesh()
+        if remembers_mesh:
+            self._mark_lost()
 
     @property
     def is_lost(self) -> bool:
@@ -104,7 +105,7 @@ class GroupQuorum:
         skipped_ms = self._runtime.clock_steps.skipped_ms(self._absence_ms)
         return self._runtime.wall_ms() - self._known.lost_ms - skipped_ms > self._absence_ms
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         self._known = replace(self._known, lost_ms=self._known.lost_ms or self._runtime.wall_ms())
 
     def expect_another_machine(self) -> None:
@@ -115,7 +116,7 @@ class GroupQuorum:
         # Expect one permanent machine other than this one. This machine adds to the count only if it is permanent.
         least = 1 if is_ephemeral(self._registry.certificate_of(self._runtime.node_id)) else 2
         self._known = replace(self._known, machines=max(self._known.machines, least))
-        self._lose()
+        self._mark_lost()
 
     @cached_property
     def _rulings(self) -> Rulings:
@@ -124,15 +125,21 @@ class GroupQuorum:
     def refresh_members(self) -> bool:
         """Without a quorum, read which machines are still members. Returns whether that may have changed."""
         with suppress(KeystoreError):  # The control plane reports damaged files.
-            if self.is_lost and (self._rulings.refresh() or self._members_digest != self._rulings.digest):
-                self._members_digest = self._rulings.digest
-                met = self._rulings.members()
-                verifier = Verifier(*self._rulings.mesh, self._rulings)
-                # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
-                if met.keys() - {machine_of(self._runtime.node_id)} or (met and self._home.has_authority()):
-                    self._members = {name for name, chain in met.items() if not verifier.revocation_of(chain)}
-                return True
+            if self.is_lost:
+                was_reloaded = self._rulings.refresh()
+                if was_reloaded or self._members_digest != self._rulings.digest:
+                    self._read_members()
+                    return True
         return False
+
+    def _read_members(self) -> None:
+        self._members_digest = self._rulings.digest
+        certificates = self._rulings.members()
+        verifier = Verifier(*self._rulings.mesh, self._rulings)
+        # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
+        other_machines = certificates.keys() - {machine_of(self._runtime.node_id)}
+        if other_machines or (certificates and self._home.has_authority()):
+            self._members = {name for name, chain in certificates.items() if not verifier.revocation_of(chain)}
 
     def give_up(self) -> None:
         """Regard the absent machines as gone for good."""
@@ -152,24 +159,29 @@ class GroupQuorum:
         has_copy = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
         nodes = [node for node in nodes if not is_ephemeral(node.record.certificate)]
         active = [node.record for node in nodes if node.liveness is NodeStatus.ACTIVE and not node.has_left]
+
         # Find the permanent machines that are up, those that are silent without having left, and those that are up and
         # have the directory.
         up = {machine_of(record.node_id) for record in active}
         silent = {machine_of(node.record.node_id) for node in nodes if not node.has_left} - up
         with_copy = {machine_of(record.node_id) for record in active if record.has_durable_groups}
         known = self._known if self._members is None else self._known.among(self._members)
+
         # To regain its quorum, the node needs most of the remembered machines and most of the remembered keepers.
         has_majority = 2 * len(up) > known.machines
         has_keepers = not known.keepers or 2 * len(with_copy.intersection(known.keepers)) > len(known.keepers)
-        if self.is_lost and not (is_confirmed or (has_majority and has_keepers)):
+        may_regain = is_confirmed or (has_majority and has_keepers)
+        if self.is_lost and not may_regain:
             return
+
         # Machines that have just left still count after a restart: the whole mesh may be shutting down.
         names = tuple(sorted({machine_of(node.record.node_id) for node in nodes}))
-        # The quorum is lost if at least half of the machines are silent, or if no copy of the directory is up any more.
-        if len(silent) >= max(len(up), 1) or (known.keepers and not has_copy):
+        is_half_silent = len(silent) >= max(len(up), 1)
+        are_all_copies_down = known.keepers and not has_copy
+        if is_half_silent or are_all_copies_down:
             if len(names) >= known.machines:
                 self._known = replace(known, machines=len(names), names=names)
-            self._lose()
+            self._mark_lost()
         else:
             keeper_machines = tuple(sorted(with_copy.intersection(map(machine_of, keepers))))
             self._known = KnownMesh(

@@ -58,6 +58,7 @@ class LetterCopies:
         self._lock = asyncio.Lock()
 
     def is_hidden(self, letter: DeadLetter) -> bool:
+        """Whether a dead letter is a copy whose original is on a running machine."""
         return self._is_up(self._originals.get(key_of_entry(letter.message), ()))
 
     def _is_up(self, processes: Processes) -> bool:
@@ -70,26 +71,27 @@ class LetterCopies:
             self._outbox.acks.send_letters(node_id, journal_id, list(map(_without_copy, reports)))
             return
         machine = machine_of(node_id)
-        records = (each for each in self._registry.records_up() if machine_of(each.node_id) == machine)
-        processes = tuple((each.node_id, each.incarnation) for each in records)
+        records = (record for record in self._registry.records_up() if machine_of(record.node_id) == machine)
+        processes = tuple((record.node_id, record.incarnation) for record in records)
         distinct = {report.key: report for report in reports}
         source = "copies of dead letters"
         try:
             async with self._lock:
                 await self._load()
                 self._holders[processes] = machine
-                states = await asyncio.gather(*(self._apply(node_id, processes, each) for each in distinct.values()))
+                applying = (self._apply(node_id, processes, report) for report in distinct.values())
+                states = await asyncio.gather(*applying)
         except JournalError as error:
             reason = f"cannot store the dead letters of the ephemeral node {node_id} yet: {error}"
             self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source=source, reason=reason)
             return
         self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source=source)
-        self._send(node_id, list(map(LetterReport, distinct, states)))
+        self._send(node_id, [LetterReport(key, state) for key, state in zip(distinct, states, strict=True)])
 
     async def make_dead_letters(self, node_id: str, keys: list[LetterKey], error: str, *, attempts: int) -> None:
         """Make dead letters of kept messages whose node cannot report on them. Raises ``JournalError``.
 
-        Without ``attempts``, the messages for which the table has no room stay in the outbox.
+        If ``attempts`` is 0, a full table of dead letters refuses the messages, and they stay in the outbox.
         """
         count = 0
         for start in range(0, len(keys), LETTERS_PER_ACK):
@@ -105,6 +107,7 @@ class LetterCopies:
             self._report_kept(machine_of(node_id), count)
 
     async def _load(self) -> None:
+        """Find the copies in the journal, once. A copy is a dead letter that names the node of its original."""
         if not self._is_loaded:
             for letter, span, _ in await wait_for_callback(self._table.letter_heads):
                 if span.node:
@@ -128,6 +131,7 @@ class LetterCopies:
         return LetterState.COPIED
 
     async def _store(self, node_id: str, report: LetterReport) -> LetterCopy | None:
+        """Copy a message from the outbox to the dead letters. Returns None if it is gone, or there is no room."""
         message = await self._outbox.kept.read(node_id, report.key)
         if message is None:
             return None
@@ -172,10 +176,13 @@ class LetterCopies:
 
     def mesh_changed(self) -> None:
         """Report the copies whose originals are gone, and tell nodes that are back which copies were resolved."""
-        for processes in [each for each in self._holders if not self._is_up(each)]:
+        stopped = [processes for processes in self._holders if not self._is_up(processes)]
+        for processes in stopped:
             machine = self._holders.pop(processes)
-            if count := list(self._originals.values()).count(processes):
+            count = list(self._originals.values()).count(processes)
+            if count:
                 self._report_kept(machine, count)
+
         for node_id in list(self._to_notify):
             if node_id not in self._registry.table.nodes:
                 del self._to_notify[node_id]
@@ -196,4 +203,5 @@ class LetterCopies:
 
 
 def _without_copy(report: LetterReport) -> LetterReport:
+    """Return the answer to a report about a message of which this node can have no copy."""
     return report if report.state is LetterState.RESOLVED else LetterReport(report.key, LetterState.UNKNOWN)

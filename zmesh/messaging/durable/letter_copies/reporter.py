@@ -26,7 +26,12 @@ REPEAT_S: Final = 2.0  # A report that has not been answered is repeated at this
 
 
 class ReportedLetters:
-    """The dead letters of the messages from one sender's journal."""
+    """The dead letters of the messages from one sender's journal.
+
+    A new letter is in ``unresolved`` and ``unanswered``. The sender's answer removes it from ``unanswered``, and puts
+    it into ``copied`` if a copy was made. When the letter is resolved, it leaves ``unresolved`` and ``copied``,
+    and the report of that waits in ``unanswered``.
+    """
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -75,7 +80,8 @@ class LetterReporter:
     def resolve(self, journal_id: bytes, key: LetterKey) -> None:
         """Record that a message needs no copy any more, because it was purged, or has ended after a replay."""
         sender = self._senders.get(journal_id)
-        if sender is not None and sender.unresolved.pop(key, None) is not None:
+        if sender is not None and key in sender.unresolved:
+            del sender.unresolved[key]
             sender.copied.discard(key)
             sender.unanswered[key] = LetterReport(key, LetterState.RESOLVED)
             self._runtime.loop.call_soon(self._send, journal_id, sender)
@@ -104,7 +110,8 @@ class LetterReporter:
             key = answer.key
             if answer.state is LetterState.RESOLVED:
                 sender.copied.discard(key)
-                if sender.unresolved.pop(key, None) is not None:
+                if key in sender.unresolved:
+                    del sender.unresolved[key]
                     obsolete.add(key)
             elif key not in sender.unresolved and _is_resolution(sender.unanswered.get(key)):
                 # This answers the earlier report of the failure. The report that the letter is resolved still needs its
@@ -114,6 +121,8 @@ class LetterReporter:
                 sender.copied.add(key)
             sender.unanswered.pop(key, None)
             self._progress.stop_awaiting_copy(_sequence_of(journal_id, key), key.number)
+
+        # Send the next reports at once.
         sender.repeat_at = 0.0
         self._send(journal_id, sender)
         self._answered.set()

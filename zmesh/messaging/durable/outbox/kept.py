@@ -61,6 +61,7 @@ class KeptMessages:
         self._assigned = shipper.backlog.assigned
         self._work = work
         self._locator = locator
+        # Maps each lost sequence to the last number that its node says it has, or to None if it was found stranded.
         self.lost = work.lost_kept
         self.awaits_acks = False  # Acks are passed to ``receive_ack`` only if this is set, which keeps them cheap.
         self._ack_arrived = asyncio.Event()
@@ -74,7 +75,7 @@ class KeptMessages:
         """Track the spans that an earlier process has left with their holders. Returns the others."""
         # ``store_progress`` has written the holder's name into the last kept row of each sequence. That row and all
         # before it are kept messages.
-        marks = {(each.to_agent, each.priority): each for each in rows if each.node and not each.target}
+        marks = {(row.to_agent, row.priority): row for row in rows if row.node and not row.target}
         others = []
         for stored in rows:
             mark = marks.get((stored.to_agent, stored.priority))
@@ -107,6 +108,7 @@ class KeptMessages:
         return self._assigned.first_node(*sequence) if sequence in self._spans.kept else None
 
     def first_number(self, sequence: OutboxKey) -> int:
+        """The number of the sequence's first kept message; 0 if there is none."""
         return self._assigned.first_stored(*sequence)
 
     def unfinished(self, sequence: OutboxKey) -> Iterator[LetterKey]:
@@ -134,6 +136,7 @@ class KeptMessages:
             lost_at = before.get((sequence, home), now + wait_s)
             if lost_at <= now and sequence not in self.lost:
                 self.lost[sequence] = None
+                # Do not add the sequence again until its agent moves.
                 lost_at = inf
             self._lost_at[sequence, home] = lost_at
 
@@ -155,11 +158,14 @@ class KeptMessages:
 
     def resend(self, sequence: OutboxKey) -> None:
         """Return the rest of a lost sequence to the send queue. It waits there for the agent, and can expire."""
-        position = SequencePosition(*sequence, self.lost.pop(sequence) or 0)
+        last_at_receiver = self.lost.pop(sequence) or 0
+        position = SequencePosition(*sequence, last_at_receiver)
         self._unobserved.pop(sequence, None)
         if self._assigned.last_stored(*sequence) > position.last:
             self._work.resend_after(position)
-        elif (home := self._locator.home_of(position.to_agent)) is not None:
+            return
+        home = self._locator.home_of(position.to_agent)
+        if home is not None:
             # The new node has rejected any later messages, because it lacked the kept ones.
             self._shipper.apply(self._machine.gap(self._runtime.clock(), home, *sequence, 0))
 
@@ -198,12 +204,15 @@ class KeptMessages:
 
         The rows then differ from the spans in memory, so call this only when the journal is about to close.
         """
+        # Maps each row that can be shortened to the number of its first unfinished message.
         firsts = {}
         for span, stored in self._spans.stored.items():
-            if not stored.target and (stored.attempts or span in self._assigned):
-                rest = next(self._work.unfinished_parts(span), span)
-                if rest.first > span.first:
-                    firsts[stored.row] = rest.first
+            may_be_partly_handled = not stored.target and (stored.attempts or span in self._assigned)
+            if may_be_partly_handled:
+                unfinished = next(self._work.unfinished_parts(span), span)
+                if unfinished.first > span.first:
+                    firsts[stored.row] = unfinished.first
+
         # Clear the holder names that an earlier process has written, then set the current ones.
         holders = {self._spans.stored[span].row: "" for span in self._marked if span in self._spans.stored}
         for spans in self._spans.kept.values():
@@ -223,7 +232,9 @@ class KeptMessages:
         if span is None:
             return None
         stored = self._spans.stored[span]
-        if node_id not in (stored.node, self._locator.home_of(key.to_agent) or node_id):
+        home = self._locator.home_of(key.to_agent)
+        is_agent_elsewhere = home and home != node_id
+        if is_agent_elsewhere and stored.node != node_id:
             return None
         payloads = await self._spans.read([span])
         return stored.part(key.number, key.number, payloads[span]) if span in payloads else None

@@ -1,4 +1,8 @@
-"""``Renumberer``: new numbers for the messages of an outbox whose disk was rolled back."""
+"""``Renumberer``: new numbers for the messages of an outbox whose disk was rolled back.
+
+Messages are numbered within a *sequence*, the messages to one agent at one priority. A *span* is a run of consecutive
+messages that share a row of the journal.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ and then ``shipping.py``. The receiver's answers come back through ``DurableOutb
 A *tick* is one iteration of the event loop. Messages are numbered within a *sequence*, the messages to one agent at one
 priority. Consecutive messages share a row of the journal, and are called a *span*. A *work item* is a message with a
 *target* (a capability or a queue group), which any of several agents may handle.
+
+An *event* is a work item for a queue group. While no member has room for it, it waits in the queue's *backlog*, under
+a made-up agent id, the queue's *address*. ``HELD`` is the address of events for groups that are not known yet. To
+*reserve* means to count work items against an agent's prefetch limit before they are committed.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ CATCH_UP_S: Final = 0.05
 
 
 def new_producer_id() -> int:
-    """48 random bits, with which the ids of this process's messages begin."""
+    """Return 48 random bits, with which the ids of this process's messages begin. The result is never 0."""
     _, new_id = message_sources.get()
     return int(new_id()[-12:], 16) or 1
 
@@ -104,11 +108,13 @@ class DurableOutbox:
         self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
         self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
-        self._open: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
+        self._open_spans: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
         self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
         self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work, self._renumberer)
         self.backlogs = self.assigner.backlogs
+
+        # These spans of an earlier process wait here until ``start``.
         self._restored = []
         for stored in self.table.scan_now():
             self._spans.held_bytes += stored.payload_bytes
@@ -156,24 +162,28 @@ class DurableOutbox:
         if spans.held_bytes + size > self._limit_bytes:
             self.check_room(size)
         spans.held_bytes += size
-        span = self._open.get((to_agent, priority))
+
         # Begin a new span unless the message can share the row of the previous one.
-        if (
-            span is None
-            or span.room < size
-            or span.options != options
-            or span.stored.target != target
-            or trace is not None  # A traced message has a span of its own.
-            or span.stored.trace is not None
-            or span.stored.group != group
-            or (group and target and len(span.futures) >= MAX_QUEUE_SPAN)
-            or (options.is_sealed and span.stored.senders[0] != from_agent)  # Decryption needs the sender's id.
-        ):
+        event_id = options.event_id
+        span = self._open_spans.get((to_agent, priority))
+        shares_row = False
+        if span is not None:
+            stored = span.stored
+            has_same_header = span.options == options and stored.target == target and stored.group == group
+            is_event = group and target
+            is_full = span.room_bytes < size or (is_event and len(span.futures) >= MAX_QUEUE_SPAN)
+            # A traced message has a span of its own. A sealed span has one sender, whose id is needed to decrypt it.
+            is_traced = trace is not None or stored.trace is not None
+            mixes_sealed_senders = options.is_sealed and stored.senders[0] != from_agent
+            shares_row = has_same_header and not (is_full or is_traced or mixes_sealed_senders)
+        if span is None or not shares_row:
             wall_ms = self._runtime.wall_ms()
             expires_ms = wall_ms + options.ttl_ms if options.ttl_ms else 0
             if group:
                 # All copies of a publication get one timestamp, by which a subscriber's successor recognizes repeats.
-                wall_ms = self._published_ms = self._published_ms or wall_ms
+                self._published_ms = self._published_ms or wall_ms
+                wall_ms = self._published_ms
+            # ``number`` fills in the numbers, the size and any missing id just before the commit.
             stored = StoredSpan(
                 to_agent,
                 priority,
@@ -191,21 +201,25 @@ class DurableOutbox:
                 trace=trace,
                 encoding=options.encoding,
             )
-            if (given := options.event_id) is not None:
+            if event_id is not None:
                 # Another member of a queue may get the event when it is sent again, so the id names the queue.
                 receiver = address_of(target) if target and to_agent != HELD else to_agent
-                stored.message_id = f"{given.producer_id:012x}:{receiver:x}:{priority}:{given.number:x}"
-            span = self._open[to_agent, priority] = SubmittedSpan(stored, options)
+                stored.message_id = f"{event_id.producer_id:012x}:{receiver:x}:{priority}:{event_id.number:x}"
+            span = self._open_spans[to_agent, priority] = SubmittedSpan(stored, options)
             self._submit(span)
-            if target or group or trace is not None or options.is_sealed:
+            rules_out_append = target or group or trace is not None or options.is_sealed
+            if rules_out_append:
                 self._extendable.pop(to_agent, None)
             else:
                 self._extendable[to_agent] = span
-        if (given := options.event_id) is not None:  # The ids within a span are consecutive.
-            span.options = msgspec.structs.replace(options, event_id=EventId(given.producer_id, given.number + 1))
+
+        if event_id is not None:
+            # The ids within a span are consecutive, so only the event with the next id may join this span.
+            next_id = EventId(event_id.producer_id, event_id.number + 1)
+            span.options = msgspec.structs.replace(options, event_id=next_id)
         if target:
             self._backlog.reserve(to_agent, 1)
-        span.room -= size + RECORD_BYTES
+        span.room_bytes -= size + RECORD_BYTES
         span.stored.senders.append(from_agent)
         span.stored.payloads.append(payload)  # type: ignore[union-attr]  # a span has its payloads until it is stored
         future: asyncio.Future[Receipt] = self._runtime.loop.create_future()
@@ -224,10 +238,11 @@ class DurableOutbox:
         span = self._extendable[to]
         size = len(payload)
         held_bytes = self._spans.held_bytes + size
-        if size > span.room or held_bytes > self._limit_bytes or span.options != options:
+        fits = size <= span.room_bytes and held_bytes <= self._limit_bytes
+        if not fits or span.options != options:
             return None
         self._spans.held_bytes = held_bytes
-        span.room -= size + RECORD_BYTES
+        span.room_bytes -= size + RECORD_BYTES
         span.stored.senders.append(from_agent)
         span.stored.payloads.append(payload)  # type: ignore[union-attr]  # as in ``submit``
         future: asyncio.Future[Receipt] = self._runtime.loop.create_future()
@@ -272,7 +287,7 @@ class DurableOutbox:
         submitted = SubmittedSpan(stored, SendOptions())
         submitted.is_adopted = True
         submitted.on_outcome = on_outcome
-        submitted.part = sent_span(span) if has_receipts else None
+        submitted.former_numbers = sent_span(span) if has_receipts else None
         return self.submit_whole(stored, submitted)
 
     def submit_whole(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
@@ -297,7 +312,10 @@ class DurableOutbox:
         self._submitted.append(span)
 
     def store(self, *, may_wait: bool = True) -> None:
-        """Number what was submitted in this tick, and commit it in one transaction."""
+        """Number what was submitted in this tick, and commit it in one transaction.
+
+        With ``may_wait``, the commit may be delayed once, by ``CATCH_UP_S``.
+        """
         if not self._submitted:
             return
         # No messages may get numbers while others are being renumbered.
@@ -305,22 +323,33 @@ class DurableOutbox:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
-        events = [each.stored for each in submitted if each.options and is_queue(each.stored.target)]
+        events = [
+            submission.stored for submission in submitted if submission.options and is_queue(submission.stored.target)
+        ]
         if may_wait and any(map(self.backlogs.is_catching_up, events)):
             self._runtime.loop.call_later(CATCH_UP_S, partial(self.store, may_wait=False))
             return
         self._submitted = []
-        self._open.clear()
+        self._open_spans.clear()
         self._extendable.clear()
         self._published_ms = 0
-        if (divert := self.divert) is not None:
-            submitted = [each for each in submitted if each.is_adopted or each.replaces or not divert(each)]
+
+        if self.divert is not None:
+            staying = []
+            for span in submitted:
+                must_stay = span.is_adopted or span.replaces
+                was_diverted = not must_stay and self.divert(span)
+                if not was_diverted:
+                    staying.append(span)
+            submitted = staying
         if submitted:
             self._commit(submitted)
 
     def _commit(self, submitted: list[SubmittedSpan]) -> None:
         """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
-        events = [each.stored for each in submitted if each.options and is_queue(each.stored.target)]
+        events = [
+            submission.stored for submission in submitted if submission.options and is_queue(submission.stored.target)
+        ]
         # Release all reservations first, so that each span is checked only against the spans before it.
         for stored in events:
             self._backlog.unreserve(stored.to_agent, len(stored.senders))
@@ -329,7 +358,7 @@ class DurableOutbox:
                 stored.to_agent = address_of(stored.target)
             self._backlog.reserve(stored.to_agent, len(stored.senders))
         for span in submitted:
-            span.prefix = self.number(span.stored)
+            span.id_prefix = self.number(span.stored)
         try:
             self.table.append([span.stored for span in submitted], lambda _, error: self._committed(submitted, error))
         except JournalError as error:  # The node has left meanwhile, or there are too many sequences.
@@ -359,10 +388,10 @@ class DurableOutbox:
 
     def _committed(self, submitted: list[SubmittedSpan], error: Exception | None) -> None:
         """Ship the spans of a transaction, and wake their senders."""
-        work = [each for each in submitted if each.stored.target]
-        for each in work:
-            if each.replaces is None:  # For reassigned spans, ``WorkQueue.end_reassignment`` does this.
-                self._backlog.unreserve(each.stored.to_agent, len(each.stored.senders))
+        work = [submission for submission in submitted if submission.stored.target]
+        for submission in work:
+            if submission.replaces is None:  # For reassigned spans, ``WorkQueue.end_reassignment`` does this.
+                self._backlog.unreserve(submission.stored.to_agent, len(submission.stored.senders))
         if error is not None:
             self._fail(submitted, error)
             return
@@ -371,44 +400,50 @@ class DurableOutbox:
         self._shipper.locate_new(span.to_agent for span, _, _ in new)
         self._shipper.apply(self.machine.append(now, new), sends_now=True)
         # Give out the receipts last, so that the batches leave before the senders continue.
-        for each, progress in accepted:
-            progress.give_receipts(each.futures)
+        for submission, progress in accepted:
+            progress.give_receipts(submission.futures)
         # The receiver is a queue's address, or an agent that may have been lost since it was chosen.
-        if any(map(self.assigner.is_away, dict.fromkeys(each.stored.to_agent for each in work))):
+        if any(map(self.assigner.is_away, dict.fromkeys(submission.stored.to_agent for submission in work))):
             self.assigner.assign_soon()
 
     def _track(
         self, committed: list[SubmittedSpan], now: float
     ) -> tuple[list[tuple[SentSpan, int, float | None]], list[tuple[SubmittedSpan, SpanProgress]]]:
-        """Keep committed spans in memory. Returns the state machine's input, and the spans that need new receipts."""
+        """Keep committed spans in memory, and return two lists.
+
+        The first has (span, size in bytes, expiry time) for the state machine. The second has the submissions whose
+        senders wait for receipts, with the progress that those receipts show.
+        """
         new = []
         accepted = []
         # Maps each reassigned span to its parts that are now stored for other agents.
         replaced: dict[SentSpan, list[SentSpan]] = {}
-        for each in committed:
-            stored = each.stored
+        for submission in committed:
+            stored = submission.stored
             span = sent_span(stored)
-            if each.part is None:
+            if submission.former_numbers is None:
                 # The messages are new, so they need receipts.
-                progress = self._receipts.add(span, each.prefix)
-                accepted.append((each, progress))
-                if each.on_outcome is not None:
-                    progress.on_outcome = each.on_outcome
-                    each.on_outcome(progress, span.first, span.last, STORED, "")
-            elif each.replaces is None:
+                progress = self._receipts.add(span, submission.id_prefix)
+                accepted.append((submission, progress))
+                if submission.on_outcome is not None:
+                    progress.on_outcome = submission.on_outcome
+                    submission.on_outcome(progress, span.first, span.last, STORED, "")
+            elif submission.replaces is None:
                 # The messages are back from forwarding, and their receipts follow them to their new numbers.
-                self._receipts.move(each.part, span)
-                self._receipts.forget(each.part)
-                each.futures[0].set_result(Receipt(SpanProgress(self._receipts, span, each.prefix), span.first))
+                self._receipts.move(submission.former_numbers, span)
+                self._receipts.forget(submission.former_numbers)
+                submission.futures[0].set_result(
+                    Receipt(SpanProgress(self._receipts, span, submission.id_prefix), span.first)
+                )
             else:
                 # The messages were reassigned, so nobody waits for a new receipt.
-                each.futures[0].cancel()
-                if each.replaces not in self._spans.stored:  # The work has ended meanwhile.
+                submission.futures[0].cancel()
+                if submission.replaces not in self._spans.stored:  # The work has ended meanwhile.
                     self._spans.held_bytes -= stored.payload_bytes
                     self._spans.delete_soon(stored)
                     continue
-                self._receipts.move(each.part, span)
-                replaced.setdefault(each.replaces, []).append(each.part)
+                self._receipts.move(submission.former_numbers, span)
+                replaced.setdefault(submission.replaces, []).append(submission.former_numbers)
             if is_in_backlog(stored):
                 self.backlogs.add(stored)
             else:
@@ -465,7 +500,8 @@ class DurableOutbox:
             self._shipper.apply(self.machine.handle_timeout(now))
         self._shipper.check_links()
         has_work = bool(self.backlogs.all) or self._work.has_work
-        if has_work and self._work.begin_check(now):
+        has_begun_check = has_work and self._work.begin_check(now)
+        if has_begun_check:
             self._work.reclaim()
             self.kept.find_stranded(now)
             self._backlog.update_prefetch()
@@ -477,11 +513,14 @@ class DurableOutbox:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
         self._receive_positions(node_id, ack)
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
-        for span, outcome, error in _joined(ack.handled, (self.producer_id, UNKNOWN)):
+        for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
             self._receipts.ended(span, outcome, error)
         self._work.receive_progress(node_id, ack)
         for released in ack.released:
-            if self._locator.home_of(released.to_agent) == node_id and (plan := self._work.plan_for_released(released)):
+            if self._locator.home_of(released.to_agent) != node_id:
+                continue
+            plan = self._work.plan_for_released(released)
+            if plan:
                 self._runtime.tasks.spawn(self.assigner.store_again(plan))
         if ack.asked:
             self._work.receive_questions(node_id, ack.asked)
@@ -493,25 +532,28 @@ class DurableOutbox:
         """Process up to which numbers a node has stored its sequences."""
         now = self._runtime.clock()
         assignee = node_id if self._locator.supports_reassignment(node_id) else ""
-        for each in ack.acked:
+        for acked in ack.acked:
             # An ack for an unsent number reveals a conflict. That happens if the receiver has no producer ids, or if
             # this process's memory was restored from a snapshot.
-            if not self._was_sent(node_id, each.to_agent, each.priority, each.last):
-                self._renumberer.resolve_conflict(node_id, each.to_agent, each.priority, 0, each.last)
+            if not self._was_sent(node_id, acked.to_agent, acked.priority, acked.last):
+                self._renumberer.resolve_conflict(node_id, acked.to_agent, acked.priority, first=0, last=acked.last)
+
         if ack.acked or ack.duplicates:
-            positions = [(each.to_agent, each.priority, each.last) for each in (*ack.duplicates, *ack.acked)]
+            positions = [(acked.to_agent, acked.priority, acked.last) for acked in (*ack.duplicates, *ack.acked)]
             possible = (position for position in positions if self._was_sent(node_id, *position))
             self._shipper.apply(self.machine.acked(now, node_id, possible), assignee)
-            latest = {(each.to_agent, each.priority): each for each in ack.acked}
-            for each in latest.values():
-                self._work.resend_lost(node_id, each)
+            latest = {(acked.to_agent, acked.priority): acked for acked in ack.acked}
+            for acked in latest.values():
+                self._work.resend_lost(node_id, acked)
+
         for conflict in ack.conflicts:
             if self.machine.max_sent_to(node_id, conflict.to_agent, conflict.priority) is not None:
                 self._renumberer.resolve_conflict(
                     node_id, conflict.to_agent, conflict.priority, conflict.first, conflict.last
                 )
         for gap in ack.gaps:
-            if not self._work.resend_lost(node_id, gap):
+            has_lost_stored_messages = self._work.resend_lost(node_id, gap)
+            if not has_lost_stored_messages:
                 self._shipper.apply(self.machine.gap(now, node_id, gap.to_agent, gap.priority, gap.last), assignee)
 
     def _was_sent(self, node_id: str, to_agent: int, priority: int, number: int) -> bool:
@@ -557,7 +599,8 @@ class DurableOutbox:
         waited_for = [agent_id for agent_id in self.machine.agents if not self.machine.is_all_acked(agent_id)]
         waited_for += [agent_id for agent_id, _ in self._spans.kept]
         stalled = [address for (address, _), backlog in self.backlogs.all.items() if backlog.is_stalled]
-        return list(filter(self.assigner.is_away, dict.fromkeys((*waited_for, *self._backlog.unfinished, *stalled))))
+        receivers = dict.fromkeys((*waited_for, *self._backlog.unfinished, *stalled))
+        return list(filter(self.assigner.is_away, receivers))
 
     def state_of(self, message_id: str) -> MessageState | None:
         """How far a message has come; None if it is in a backlog, or not here. Searches all messages."""
@@ -570,18 +613,22 @@ class DurableOutbox:
         return None
 
 
-def _joined(outcomes: Iterable[DurableOutcome], producer_ids: tuple[int, ...]) -> Iterator[tuple[SentSpan, str, str]]:
+def _outcomes_as_spans(
+    outcomes: Iterable[DurableOutcome], producer_ids: tuple[int, ...]
+) -> Iterator[tuple[SentSpan, str, str]]:
     """The outcomes and errors of these producers' messages, with consecutive messages joined into spans."""
-    for (to_agent, priority, outcome, error, producer_id), same in groupby(outcomes, _ALL_BUT_NUMBER):
-        if producer_id in producer_ids:
-            first = end = 0
-            for each in same:
-                if each.number != end:
-                    if end:
-                        yield SentSpan(to_agent, priority, first, end - 1), outcome, error
-                    first = each.number
-                end = each.number + each.count
-            yield SentSpan(to_agent, priority, first, end - 1), outcome, error
+    for (to_agent, priority, outcome, error, producer_id), reports in groupby(outcomes, _OUTCOME_KEY):
+        if producer_id not in producer_ids:
+            continue
+        # The current run of numbers is ``range(first, end)``. Before the first report, ``end`` is 0.
+        first = end = 0
+        for report in reports:
+            if report.number != end:
+                if end:
+                    yield SentSpan(to_agent, priority, first, end - 1), outcome, error
+                first = report.number
+            end = report.number + report.count
+        yield SentSpan(to_agent, priority, first, end - 1), outcome, error
 
 
-_ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "producer_id")
+_OUTCOME_KEY: Final = attrgetter("to_agent", "priority", "outcome", "error", "producer_id")

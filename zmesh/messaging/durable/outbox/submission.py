@@ -1,4 +1,8 @@
-"""``SubmittedSpan``: messages on their way into the outbox, and the conversion of dead letters into such messages."""
+"""``SubmittedSpan``: messages on their way into the outbox, and the conversion of dead letters into such messages.
+
+A *span* is a run of consecutive messages to one agent, which share a row of the journal. A *dead letter* is a message
+that was set aside after it had failed. An operator can send it again.
+"""
 
 from __future__ import annotations
 
@@ -17,42 +21,73 @@ from zmesh.messaging.validation import SendOptions
 
 
 class SubmittedSpan:
-    """Messages that will share a row, and the futures of their receipts, until the row is committed."""
+    """A span that was given to ``DurableOutbox``, and has not been committed to the journal yet.
 
-    __slots__ = ("futures", "is_adopted", "on_outcome", "options", "part", "prefix", "replaces", "room", "stored")
+    Usually the messages are new. The span then grows during one iteration of the event loop, and each sender awaits one
+    of ``futures``, which gets a receipt after the commit.
+
+    Messages that were numbered before are submitted as a complete span, with a single future. That happens when they
+    are reassigned to another agent, or *adopted* from the forwarding between nodes (``forwarding/``).
+    """
+
+    __slots__ = (
+        "former_numbers",
+        "futures",
+        "id_prefix",
+        "is_adopted",
+        "on_outcome",
+        "options",
+        "replaces",
+        "room_bytes",
+        "stored",
+    )
 
     def __init__(
         self, stored: StoredSpan, options: SendOptions | None = None, replaces: SentSpan | None = None
     ) -> None:
+        # The row to write. Its messages get their numbers just before the commit.
         self.stored = stored
-        self.options = options  # Further messages with these options may be added.
-        self.replaces = replaces  # For reassigned work items, this is their span at the previous agent.
-        # Only this part of the replaced span is being reassigned.
-        self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)
         self.futures: list[asyncio.Future[Receipt]] = []
-        self.room = SPAN_BYTES  # The row can take this many more bytes.
-        self.prefix = ""  # The ids of all messages begin with this.
-        self.is_adopted = False  # The span has come from ``DurableOutbox.adopt``, with ids of its own.
+        # The common beginning of the new message ids. It is empty until the messages are numbered.
+        self.id_prefix = ""
+
+        # A further message can join the span only if it has these options, and fits into ``room_bytes``.
+        self.options = options
+        self.room_bytes = SPAN_BYTES
+
+        # For reassigned messages, this is the whole span that they belong to at their previous agent.
+        self.replaces = replaces
+        # If the messages already have receipts, those refer to these numbers, and move to the new ones at the commit.
+        self.former_numbers: SentSpan | None = None
+        if replaces is not None:
+            self.former_numbers = replaces._replace(first=stored.first, last=stored.last)
+
+        # An adopted span must be stored on this node, and is not offered for forwarding.
+        self.is_adopted = False
+        # If set, this is called when the span is stored, and with each later outcome of its messages.
         self.on_outcome: OnSpanOutcome | None = None
 
 
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:
     """Convert a dead letter into a span for another agent. Raises ``UsageError`` if the message is sealed."""
-    if letter.message_type >= SEALED:
+    is_sealed = letter.message_type >= SEALED
+    if is_sealed:
         raise UsageError(
             f"message {letter.message_id} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it"
         )
     return StoredSpan(
         to_agent,
         letter.priority,
+        # The outbox numbers the message later.
         first=0,
         last=0,
-        # Other nodes accept messages from this node only if they are from its own agents.
+        # The agent that failed to handle the message becomes its sender, because other nodes accept messages from this
+        # node only if they are from its own agents.
         senders=[letter.to_agent],
         message_type=letter.message_type,
         message_id=letter.message_id,
         timestamp_ms=wall_ms,
-        expires_ms=0,
+        expires_ms=0,  # The message never expires.
         payloads=letter.payloads,
         payload_bytes=letter.payload_bytes,
         target=target,
@@ -62,5 +97,8 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
 
 
 def unsent_span(letter: StoredSpan) -> StoredSpan:
-    """Convert a dead letter from ``InboxTable.dead_letter_unsent`` into a span for the outbox."""
+    """Convert a dead letter that is stored at its sender back into a span for the agent that it was meant for.
+
+    ``InboxTable.dead_letter_unsent`` stores such letters. Their node names describe only the letter, and are cleared.
+    """
     return msgspec.structs.replace(letter, from_node="", node="")

@@ -30,6 +30,7 @@ MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
 # A handler's error has the same limit on the wire.
 MAX_ERROR_CHARACTERS: Final = 4096
+# The column ``failure`` begins with the letter, the row, the time and the attempts. The error and a CRC-32 follow.
 _FAILURE: Final = struct.Struct("<QQqI")
 
 
@@ -57,13 +58,14 @@ class DeadLetterTable:
     def __init__(self, journal: MessageJournal, limit: int = MAX_DEAD_LETTERS) -> None:
         self.journal = journal
         self._limit = limit
-        self._last = 0
+        self._last_letter = 0
         # Caches the number of letters and their total size.
-        self._taken: tuple[int, int] | None = None
+        self._cached_totals: tuple[int, int] | None = None
 
     def begin(self, connection: sqlite3.Connection) -> None:
         """Read the last number, so that none is used twice while the journal is open. Call this first."""
-        ((self._last,),) = connection.execute("SELECT coalesce(max(letter), 0) FROM dead_letters").fetchall()
+        rows = connection.execute("SELECT coalesce(max(letter), 0) FROM dead_letters").fetchall()
+        (self._last_letter,) = rows[0]
 
     def add(
         self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
@@ -75,20 +77,29 @@ class DeadLetterTable:
         A failure with 0 attempts means that the message was refused. If there is no room, such a message is dropped,
         and 0 is returned. Otherwise an unauthorized sender could fill the disk, or push out other dead letters.
         """
-        if failure.attempts:
-            self._taken = None
-        elif not self._has_room(connection, len(payload)):
-            detail = (
-                "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
-                "letters"
-            )
-            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
-            return 0
-        self._last += 1
-        packed = _pack_failure(self._last, row, failure)
-        connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, packed))
-        if not failure.attempts:
-            return self._last
+        was_refused = not failure.attempts
+        if was_refused:
+            has_room = self._reserve_room(connection, len(payload))
+            if not has_room:
+                detail = (
+                    "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
+                    "letters"
+                )
+                self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
+                return 0
+        else:
+            self._cached_totals = None
+
+        self._last_letter += 1
+        packed = _pack_failure(self._last_letter, row, failure)
+        connection.execute(
+            "INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last_letter, row, head, payload, packed)
+        )
+        if not was_refused:
+            self._drop_oldest_beyond_limit(connection)
+        return self._last_letter
+
+    def _drop_oldest_beyond_limit(self, connection: sqlite3.Connection) -> None:
         dropped = connection.execute(
             "DELETE FROM dead_letters WHERE letter <= "
             "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
@@ -100,18 +111,17 @@ class DeadLetterTable:
                 "purge dead letters"
             )
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
-        return self._last
 
-    def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
+    def _reserve_room(self, connection: sqlite3.Connection, size: int) -> bool:
         """Return whether a refused message of ``size`` bytes fits. If it does, add it to the cached totals."""
         query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
-        count, taken = self._taken or connection.execute(query).fetchone()
+        count, taken = self._cached_totals or connection.execute(query).fetchone()
         has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
-        self._taken = (count + 1, taken + size) if has_room else (count, taken)
+        self._cached_totals = (count + 1, taken + size) if has_room else (count, taken)
         return has_room
 
     def is_unsent(self, connection: sqlite3.Connection, letter: int) -> bool:
-        """Whether a letter is from ``InboxTable.dead_letter_unsent``."""
+        """Whether a letter is an outgoing message of this node. Only such a letter names the receiver's node."""
         found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
         span = None if found is None else unpack_head(*found)
         return span is not None and bool(span.node)
@@ -120,13 +130,13 @@ class DeadLetterTable:
         """Return (letter, message, failure) tuples, oldest first, without payloads. Damaged rows are set aside."""
         found = []
         query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
-        for letter, row, head, failure in connection.execute(query).fetchall():
-            opened = unpack_head(row, head)
-            why = _unpack_failure(letter, row, failure)
-            if opened is None or why is None:
+        for letter, row, head, packed_failure in connection.execute(query).fetchall():
+            span = unpack_head(row, head)
+            failure = _unpack_failure(letter, row, packed_failure)
+            if span is None or failure is None:
                 self._set_aside(connection, letter)
             else:
-                found.append((letter, opened, why))
+                found.append((letter, span, failure))
         return found
 
     def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredSpan]:
@@ -147,7 +157,7 @@ class DeadLetterTable:
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
         query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
-        self._taken = None
+        self._cached_totals = None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
             if unpack_row(row, head, payload) is None or _unpack_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
@@ -158,11 +168,11 @@ class DeadLetterTable:
 
     def purge(self, connection: sqlite3.Connection, letters: Iterable[int] | None) -> int:
         """Delete these letters, or all for None. Returns the number of deleted ones."""
-        self._taken = None
+        self._cached_totals = None
         if letters is None:
             return connection.execute("DELETE FROM dead_letters").rowcount
-        doomed = ((letter,) for letter in letters)
-        return max(0, connection.executemany("DELETE FROM dead_letters WHERE letter = ?", doomed).rowcount)
+        parameters = ((letter,) for letter in letters)
+        return max(0, connection.executemany("DELETE FROM dead_letters WHERE letter = ?", parameters).rowcount)
 
     def _set_aside(self, connection: sqlite3.Connection, letter: int) -> None:
         query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"

@@ -44,7 +44,10 @@ class MemberTable:
     def load_now(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
         """Load all members. The key is a group or pattern, and the name of its queue, which may be empty."""
         rows = self._journal.run(partial(self._load, _MEMBERS))
-        return {key: {one.agent_id: one for one in _members_decoder.decode(value)} for key, value in rows.items()}
+        members = {}
+        for key, value in rows.items():
+            members[key] = {member.agent_id: member for member in _members_decoder.decode(value)}
+        return members
 
     def load_groups_now(self) -> list[bytes]:
         """Load the encoded records of the directory."""

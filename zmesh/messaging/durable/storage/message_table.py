@@ -116,7 +116,8 @@ class ProducerTable:
     def record(self, key: bytes, span: StoredSpan, after: int) -> None:
         """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
         history = self.of(key)
-        if history.record(span.producer_id, after, span.oldest):
+        has_changed = history.record(span.producer_id, after, span.oldest)
+        if has_changed:
             self._sequences.update(key, starts=msgpack.encode(history.starts))
             self._unsaved[key] = None
         if key in self._unsaved:
@@ -125,11 +126,13 @@ class ProducerTable:
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
         """Store rows, and in the same transaction the producer ids that have changed with them.
 
-        ``sink`` must write a single row as ``MessageTable.insert`` does.
+        ``sink`` must write a single row as ``MessageTable.insert`` does. Without ``rows``, it is still called,
+        and may then use the disk's reserved space.
         """
         if rows and not self._to_write:
             _, _, payload = rows[0]
-            self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES)
+            is_one_statement = len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES
+            self._journal.store(sink, rows, done, is_atomic=is_one_statement)
             return
         written = {key: self._sequences.get(key).starts for key in self._to_write}
         self._to_write.clear()
@@ -173,8 +176,8 @@ class MessageTable:
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
         self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
-        self._heads = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # as above
-        self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
+        self._select_heads = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # as above
+        self._select_row = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
     def prepare(self, connection: sqlite3.Connection) -> None:
@@ -195,17 +198,19 @@ class MessageTable:
         for key in keys:
             sequence = sequences.get(key).id
             if not 0 < sequence <= self._max_id:
-                if sequences.next_id <= self._max_id:
-                    free = sequences.next_id
-                else:
-                    # Refilling early lets late deletions of old rows finish before their id is used again.
-                    if len(self._free_ids) < RECYCLED_IDS:
-                        self._free_more_ids(set(keys))
-                    free = self._free_ids.popleft()
-                sequences.move(self.journal, {key: free})
-                sequence = free
+                sequence = self._take_free_id(keys)
+                sequences.move(self.journal, {key: sequence})
             ids.append(sequence)
         return ids
+
+    def _take_free_id(self, needed_keys: Sequence[bytes]) -> int:
+        """Return an id that was never used, or else a recycled one."""
+        if self.sequences.next_id <= self._max_id:
+            return self.sequences.next_id
+        # Refilling early lets late deletions of old rows finish before their id is used again.
+        if len(self._free_ids) < RECYCLED_IDS:
+            self._free_more_ids(set(needed_keys))
+        return self._free_ids.popleft()
 
     def _free_more_ids(self, needed: Container[bytes]) -> None:
         """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
@@ -226,10 +231,13 @@ class MessageTable:
         skipped = {*self._free_ids, *(row >> NUMBER_BITS for (row,) in letters)}
         idle = []
         for _ in range(self._max_id):
-            sequence = self._checked_id = self._checked_id % self._max_id + 1
+            # After the highest id, the search wraps around to 1.
+            self._checked_id = self._checked_id % self._max_id + 1
+            sequence = self._checked_id
             base = sequence << NUMBER_BITS
-            has_rows = connection.execute(self._heads, (base, base | MAX_NUMBER, 1)).fetchall()
-            if not (has_rows or sequence in skipped or self.sequences.key_of(sequence) in needed):
+            has_rows = connection.execute(self._select_heads, (base, base | MAX_NUMBER, 1)).fetchall()
+            is_unavailable = has_rows or sequence in skipped or self.sequences.key_of(sequence) in needed
+            if not is_unavailable:
                 idle.append(sequence)
                 if len(idle) == RECYCLED_IDS:
                     break
@@ -271,14 +279,18 @@ class MessageTable:
     def load(
         self, connection: sqlite3.Connection, after: int = -MAX_ROW, last: int = MAX_ROW, limit: int = -1
     ) -> list[StoredSpan]:
-        """Load a range of rows without payloads, by sequence and number. Damaged rows are set aside."""
+        """Load a range of rows without payloads, by sequence and number. Damaged rows are set aside.
+
+        As in SQLite, a ``limit`` of -1 means no limit.
+        """
         while True:
-            rows = connection.execute(self._heads, (after, last, limit)).fetchall()
+            rows = connection.execute(self._select_heads, (after, last, limit)).fetchall()
             found = [(row, unpack_head(row, head)) for row, head in rows]
             for row, span in found:
                 if span is None:
                     self.set_aside(connection, row)
             spans = [self._interpret(span) for _, span in found if span is not None]
+            # If all rows were damaged, read again, because an empty result means that there are no more.
             if spans or not rows:
                 return spans
 
@@ -289,8 +301,9 @@ class MessageTable:
 
     def undamaged_span(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
         """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
-        for head, payload in connection.execute(self._one, (row,)).fetchall():
-            if (span := unpack_row(row, head, payload)) is not None:
+        for head, payload in connection.execute(self._select_row, (row,)).fetchall():
+            span = unpack_row(row, head, payload)
+            if span is not None:
                 return self._interpret(span)
             self.set_aside(connection, row)
         return None
@@ -321,7 +334,7 @@ class MessageTable:
 
     def set_aside(self, connection: sqlite3.Connection, row: int) -> None:
         """Move a row that fails its checksum to the table `damaged`."""
-        for head, payload in connection.execute(self._one, (row,)).fetchall():
+        for head, payload in connection.execute(self._select_row, (row,)).fetchall():
             self.journal.report_loss(keep_damaged(connection, self._table, row, head, payload))
         self.delete(connection, [row])
 
@@ -415,7 +428,7 @@ class SequenceNumbers:
                 self.repaired += 1
                 self._put(connection, sequence, *best)
             key, last = best
-            self._enter(key, sequence, stored=last, last=last)
+            self._set_id(key, sequence, stored=last, last=last)
 
     def get(self, key: bytes) -> SequenceState:
         encoded = self.states.get(key)
@@ -433,11 +446,16 @@ class SequenceNumbers:
 
     def move(self, journal: MessageJournal, new_ids: Mapping[bytes, int]) -> None:
         """Give unused ids to sequences without rows. Blocks if any has had an id. Raises ``JournalError``."""
-        moved = {old: key for key in new_ids if (old := self.get(key).id)}
+        moved: dict[int, bytes] = {}
+        for key in new_ids:
+            old = self.get(key).id
+            if old:
+                moved[old] = key
 
         def write(connection: sqlite3.Connection) -> None:
             for old, key in moved.items():
-                if last := self.last(connection, old):
+                last = self.last(connection, old)
+                if last:
                     self._put(connection, new_ids[key], key, last)
                 for table in self._tables:
                     connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old,))  # noqa: S608  # as below
@@ -447,7 +465,7 @@ class SequenceNumbers:
         for old in moved:
             self._keys[old] = None
         for key, sequence in new_ids.items():
-            self._enter(key, sequence)
+            self._set_id(key, sequence)
 
     def last(self, connection: sqlite3.Connection, sequence: int) -> int:
         """The last number stored of a sequence, or 0, as seen by this transaction."""
@@ -469,7 +487,7 @@ class SequenceNumbers:
         key = cast("bytes", self._keys[sequence])
         return sequence, key, last, _sequence_checksum(sequence, key, last)
 
-    def _enter(self, key: bytes, sequence: int, **fields: int) -> None:
+    def _set_id(self, key: bytes, sequence: int, **fields: int) -> None:
         self._keys += [None] * (sequence + 1 - len(self._keys))
         self._keys[sequence] = key
         self.update(key, id=sequence, **fields)

@@ -59,6 +59,9 @@ class StoredSpan(Struct):
 
     A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is the part of it from
     number ``first`` to ``last``. Storing, sending and deleting a span costs little more than a single message.
+
+    The outbox and the inbox share this class. A message has *ended* when it needs no further attempt. A *work item* is
+    a message that any of several agents may handle, and that can be *reassigned* from one to another.
     """
 
     to_agent: int
@@ -72,6 +75,7 @@ class StoredSpan(Struct):
     expires_ms: int  # The time is by this machine's wall clock. With 0, the messages never expire.
     payloads: list[bytes] | None  # None means that the payloads must be read from the journal.
     payload_bytes: int
+
     # In the inbox, these identify the node that sent the span, and its journal.
     from_node: str = ""
     journal_id: bytes = b""
@@ -177,6 +181,8 @@ class _Extension(NamedTuple):
     encoding: Encoding = Encoding.BYTES
 
 
+# These are: row, receiving agent, first sending agent, ``follows``, ``expires_ms``, ``timestamp_ms``, priority, message
+# type with flags, the payload's CRC-32, the payload's length, and the length of the message id.
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
 # A head has the field ``follows`` in these bytes.
 FOLLOWS_BYTES: Final = slice(24, 32)
@@ -185,7 +191,7 @@ SEVERAL = 0x80
 MIXED = 0x40
 TRACED = 0x20
 EXTENDED = 0x10
-_MARKS: Final = "\0"
+_GROUP_SEPARATOR: Final = "\0"
 REASSIGNABLE: Final = "\1"
 _payloads_decoder: Final = msgpack.Decoder(list[bytes])
 _trace_decoder: Final = msgpack.Decoder(dict[str, str])
@@ -227,28 +233,34 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
     row = span.row = sequence << NUMBER_BITS | span.last
     payloads = span.payloads or []
     senders = span.senders
-    kind = span.message_type
+    type_and_flags = span.message_type
     payload = payloads[0]
-    several = b""
+
+    count_and_senders = b""
     if len(payloads) > 1:
-        kind |= SEVERAL
+        type_and_flags |= SEVERAL
         payload = msgpack.encode(payloads)
-        several = _COUNT.pack(len(payloads))
-        if senders.count(senders[0]) != len(senders):
-            kind |= MIXED
-            several += struct.pack(f"<{len(senders)}Q", *senders)
-    name = span.message_id.encode()
+        count_and_senders = _COUNT.pack(len(payloads))
+        has_mixed_senders = senders.count(senders[0]) != len(senders)
+        if has_mixed_senders:
+            type_and_flags |= MIXED
+            count_and_senders += struct.pack(f"<{len(senders)}Q", *senders)
+
+    message_id = span.message_id.encode()
     # Only the spans of the inbox have a ``from_node``.
     text = span.from_node or span.target
     inbox_target = span.target if span.from_node else ""
-    trace = b""
     if span.group or span.is_reassignable:
         flag = REASSIGNABLE if span.is_reassignable else ""
-        text = f"{text}{_MARKS}{flag}{span.group}"
+        text = f"{text}{_GROUP_SEPARATOR}{flag}{span.group}"
+
+    trace = b""
     if span.trace is not None:
-        kind |= TRACED
+        type_and_flags |= TRACED
         trace = msgpack.encode(span.trace)
         trace += _COUNT.pack(len(trace))
+
+    # These are the fields of ``_Extension``. A plain tuple is faster to build.
     fields = (
         span.producer_id,
         inbox_target,
@@ -260,10 +272,11 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
     )
     extension = b""
     if fields != _NO_EXTENSION:
-        kind |= EXTENDED
+        type_and_flags |= EXTENDED
         # The last field, the encoding, is omitted if it is BYTES.
         extension = msgpack.encode(fields if span.encoding else fields[:-1])
         extension += _COUNT.pack(len(extension))
+
     body = _FIELDS.pack(
         row,
         span.to_agent,
@@ -272,12 +285,12 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
         span.expires_ms,
         span.timestamp_ms,
         span.priority,
-        kind,
+        type_and_flags,
         crc32(payload),
         len(payload),
-        len(name),
+        len(message_id),
     )
-    body = b"".join((body, several, name, text.encode(), trace, extension))
+    body = b"".join((body, count_and_senders, message_id, text.encode(), trace, extension))
     return row, body + crc32(body).to_bytes(CHECKSUM_BYTES, "little"), payload
 
 
@@ -288,48 +301,62 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
     body = head[:-CHECKSUM_BYTES]
     if crc32(body) != int.from_bytes(head[-CHECKSUM_BYTES:], "little"):
         return None
-    stored_row, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, id_length = (
-        _FIELDS.unpack_from(body)
-    )
+    (
+        stored_row,
+        to_agent,
+        from_agent,
+        follows,
+        expires_ms,
+        sent_ms,
+        priority,
+        type_and_flags,
+        checksum,
+        size,
+        id_length,
+    ) = _FIELDS.unpack_from(body)
     if stored_row != row:
         return None
+
+    # The count and the senders are read from the front.
     at = _FIELDS.size
     count = 1
-    if kind & SEVERAL:
+    if type_and_flags & SEVERAL:
         (count,) = _COUNT.unpack_from(body, at)
         at += _COUNT.size
     senders = [from_agent] * count
-    if kind & MIXED:
+    if type_and_flags & MIXED:
         senders = list(struct.unpack_from(f"<{count}Q", body, at))
         at += 8 * count
+
+    # The extension and the trace are taken off the end, which leaves the two strings between them and the senders.
     trace = None
     extension = _NO_EXTENSION
-    if kind & EXTENDED:
+    if type_and_flags & EXTENDED:
         body, tail = _split_tail(body)
         extension = _extension_decoder.decode(tail)
-    if kind & TRACED:
+    if type_and_flags & TRACED:
         body, tail = _split_tail(body)
         trace = _trace_decoder.decode(tail)
     producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
     last = number_of(row)
-    from_node, _, marks = body[at + id_length :].decode().partition(_MARKS)
+    from_node, _, group_field = body[at + id_length :].decode().partition(_GROUP_SEPARATOR)
     return StoredSpan(
         to_agent,
         priority,
         last - count + 1,
         last,
         senders,
-        kind & ~(SEVERAL | MIXED | TRACED | EXTENDED),
+        type_and_flags & ~(SEVERAL | MIXED | TRACED | EXTENDED),
         body[at : at + id_length].decode(),
         sent_ms,
         expires_ms,
-        None,
+        None,  # payloads
         size,
         from_node,
         follows=follows,
         row=row,
-        group=marks.removeprefix(REASSIGNABLE),
-        is_reassignable=marks.startswith(REASSIGNABLE),
+        group=group_field.removeprefix(REASSIGNABLE),
+        is_reassignable=group_field.startswith(REASSIGNABLE),
         payload_checksum=checksum,
         trace=trace,
         producer_id=producer_id,

@@ -47,13 +47,16 @@ class ProducerHistory:
         elif producer_id == UNKNOWN:
             return False
         elif after:
+            # The sequence has earlier messages, for which no producer was recorded.
             starts.append((UNKNOWN, 0))
+
         # Drop the entries that begin at or after this point. Their messages could not be stored.
         del starts[bisect_left(starts, after, key=_AFTER) :]
         if not starts or _PRODUCER_ID(starts[-1]) != producer_id:
             starts.append((producer_id, after))
         # Keep the producer of the message ``oldest``, all later producers, and ``SPARE_PRODUCERS`` earlier ones.
-        del starts[: max(0, bisect_left(starts, oldest, key=_AFTER) - 1 - SPARE_PRODUCERS)]
+        index_of_oldest = bisect_left(starts, oldest, key=_AFTER) - 1
+        del starts[: max(0, index_of_oldest - SPARE_PRODUCERS)]
         return True
 
     def at(self, number: int) -> int:
@@ -68,7 +71,10 @@ class ProducerHistory:
 
     def has_others(self, producer_id: int, first: int, last: int) -> bool:
         """Whether the sequence has messages of another producer under these numbers."""
-        return producer_id != UNKNOWN and not {self.at(first), self.at(last)} <= {producer_id, UNKNOWN}
+        if producer_id == UNKNOWN:
+            return False
+        other_producers = {self.at(first), self.at(last)} - {producer_id, UNKNOWN}
+        return bool(other_producers)
 
     def ranges(self, last: int) -> Iterator[tuple[int, int, int]]:
         """Each producer id with its first and last number, in a sequence that ends at ``last``."""

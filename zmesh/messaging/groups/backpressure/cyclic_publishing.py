@@ -3,6 +3,14 @@
 A publisher normally waits for *credit*, which subscribers return as they handle its messages. If the publisher is
 itself the handler of a subscriber, that can deadlock: the handler waits for its own backlog to shrink, and the backlog
 waits for the handler. Two such handlers on different nodes can block each other in the same way.
+
+Terms:
+
+- The *window* is a topic's total credit, in bytes. The topic's *budget* is the credit that its current frame may use.
+- An agent's *backlog* is the messages that it has received but not handled. A ``Consumer`` tracks that backlog, and
+  the credit that it holds from each publisher. To *waive* credit is to return it before the messages are handled.
+- A subscriber that makes no progress is *stalled*. It may be *skipped*: publishers continue, and it misses messages.
+- A topic whose ``origin.group`` is None carries broadcasts, which every agent receives.
 """
 
 from __future__ import annotations
@@ -45,14 +53,25 @@ class CyclicPublishers:
         if sender is None:
             await topic.wait_for_room(size, priority)
             return
-        # Urgent messages first use the topic's reserve of credit. The check for a cycle is repeated during the wait,
-        # because the message that is being handled counts as backlog only once its handler has suspended.
-        consumer = None if priority >= HIGH and topic.has_reserve else self._consumer_in_cycle(sender, topic)
+
+        # An urgent message first uses the topic's reserve of credit, like that of any other publisher.
+        can_use_reserve = priority >= HIGH and topic.has_reserve
+        consumer = None if can_use_reserve else self._consumer_in_cycle(sender, topic)
+
+        def is_in_cycle() -> bool:
+            return self._consumer_in_cycle(sender, topic) is not None
+
+        # Without a cycle, wait normally, but keep checking for one. It may appear during the wait, because the message
+        # that is being handled counts as backlog only once its handler has suspended.
         while consumer is None:
-            if await wait_unless(_wait(topic, size, priority), lambda: bool(self._consumer_in_cycle(sender, topic))):
+            has_credit = await wait_unless(_wait_for_credit(topic, size, priority), is_in_cycle)
+            if has_credit:
                 return
             consumer = self._consumer_in_cycle(sender, topic)
-        if topic.budget <= 0 < topic.budget_base:
+
+        # If the current frame has used up its budget, sending it renews the budget from the remaining credit.
+        is_frame_full = topic.budget <= 0 and topic.budget_base > 0
+        if is_frame_full:
             topic.flush()
         if topic.budget <= 0:
             await self._wait_in_cycle(sender, consumer, topic)
@@ -69,35 +88,43 @@ class CyclicPublishers:
         return consumer if is_receiver else None
 
     async def _wait_in_cycle(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> None:
+        """Wait until the backlogs are within the limiter's bound, and then until other nodes leave room."""
         group = topic.origin.group
         await self._limiter.admit(
             sender,
             "the broadcast" if group is None else f"the topic {group!r}",
             partial(self._backlog_bytes, sender, consumer, topic),
-            partial(self._receivers, sender, consumer, topic),
+            partial(self._awaited_agents, sender, consumer, topic),
         )
         topic.check_open()
         if _own_backlog_bytes(sender, consumer, topic) < self._limiter.limit_bytes:
-            self._keep_subscribed(consumer)
+            self._count_as_progress(consumer)
+
         while topic.is_waiting_for_peers:
-            self._keep_subscribed(consumer)
+            self._count_as_progress(consumer)
             if consumer.held_bytes < self._limiter.limit_bytes:
                 self._return_credit_to_peers(consumer, topic)
+            oldest_unacknowledged = topic.acked
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETURN_CREDIT_S):
-                    await topic.acknowledged(topic.acked)
+                    await topic.acknowledged(oldest_unacknowledged)
 
     def _backlog_bytes(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
-        """Return the largest backlog among the subscribers for which the handler does not wait."""
+        """Return the size that ``CycleLimiter`` compares with its limit, each time it checks the waiting handler.
+
+        That is the largest backlog among the local and the throttled subscribers. If the publishing agent is blocked,
+        this also keeps it from being skipped.
+        """
         if self._limiter.graph.is_blocked(sender.agent_id):
-            self._keep_subscribed(consumer)
+            self._count_as_progress(consumer)
         elif topic.budget > 0 and self._members.slow_consumers.may_skip(consumer, topic, topic.topic):
-            # Continue like any other publisher, because a stalled agent is skipped only once it fills the window.
+            # The topic has credit again, so report no backlog, and let the handler continue. Holding it back would keep
+            # the window from filling, and a stalled subscriber is skipped only when the window is full.
             return 0
         others = self._members.slow_consumers.largest_backlog_from(topic) + topic.undelivered_bytes
         return max(_own_backlog_bytes(sender, consumer, topic), others, topic.throttled_backlog_bytes)
 
-    def _receivers(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> list[AgentLocation]:
+    def _awaited_agents(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> list[AgentLocation]:
         """Return the agents that the handler waits for, for deadlock detection: its own agent, or none.
 
         Other subscribers cannot cause a deadlock, because they are skipped if they stall.
@@ -106,7 +133,7 @@ class CyclicPublishers:
             return []
         return [AgentLocation(self._runtime.node_id, sender.agent_id)]
 
-    def _keep_subscribed(self, consumer: Consumer) -> None:
+    def _count_as_progress(self, consumer: Consumer) -> None:
         """Keep an agent from being skipped as stalled during the limited time that its handler waits here."""
         consumer.progress_at = consumer.worked_at = self._runtime.clock()
 
@@ -115,16 +142,19 @@ class CyclicPublishers:
         for source, credit in list(consumer.credits_held.items()):
             node_id = source.origin.node_id
             is_receiver = topic.origin.group is None or node_id in topic.machine.subscribers
-            is_peer_in_cycle = is_receiver and node_id != self._runtime.node_id and credit.topic == topic.topic
-            if is_peer_in_cycle and credit.size > credit.waived_bytes:
+            is_remote_publisher = node_id != self._runtime.node_id and credit.topic == topic.topic
+            holds_credit = credit.size > credit.waived_bytes
+            if is_receiver and is_remote_publisher and holds_credit:
                 credit.waive()
 
 
 def _own_backlog_bytes(sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
+    """Estimate the memory of the publishing agent's backlog, including the messages that it is about to get."""
     count = sender.backlog.load + topic.undelivered_count
     return consumer.held_bytes + topic.undelivered_bytes + count * MESSAGE_OVERHEAD_BYTES
 
 
-async def _wait(topic: PublishedTopic, size: int, priority: int) -> bool:
+async def _wait_for_credit(topic: PublishedTopic, size: int, priority: int) -> bool:
+    """Wait like any publisher. The result True tells a completed wait from one that ``wait_unless`` has abandoned."""
     await topic.wait_for_room(size, priority)
     return True

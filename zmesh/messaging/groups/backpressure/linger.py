@@ -91,4 +91,6 @@ class Linger:
         if node_id in self._away:
             return node_id in self._wait_until
         # A peer that has returned during the wait may not have had the time to catch up.
-        return self._is_awaited(node_id) or self._wait_until.get(node_id, -inf) > self._deadline - MAX_OUTAGE_S
+        wait_began_at = self._deadline - MAX_OUTAGE_S
+        had_recent_outage = self._wait_until.get(node_id, -inf) > wait_began_at
+        return self._is_awaited(node_id) or had_recent_outage

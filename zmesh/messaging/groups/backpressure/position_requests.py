@@ -47,9 +47,11 @@ class PositionRequests:
             self._asked.clear()
             self._ask_again_at = now + PROMPT_POSITIONS_S / 2
         for node_id, subscriber in machine.subscribers.items():
-            if node_id in self._asked or node_id not in self._links.sharing_acks:
+            may_delay_acks = node_id in self._links.sharing_acks
+            if node_id in self._asked or not may_delay_acks:
                 continue
-            if subscriber.position < machine.next_record and not (subscriber.is_invited or subscriber.lagging):
+            is_active = not (subscriber.is_invited or subscriber.lagging)
+            if is_active and subscriber.position < machine.next_record:
                 self._asked[node_id] = None
                 # Send the subscriber's known position. A higher number would make it request frames that are still in
                 # transit.

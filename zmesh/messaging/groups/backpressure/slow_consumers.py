@@ -98,7 +98,11 @@ class ConsumerCredit(Struct, eq=False):
 
 
 class Consumer:
-    """Tracks how many bytes of published messages one agent has received but not handled yet."""
+    """Tracks how many bytes of published messages one agent has received but not handled yet.
+
+    Delivery only updates the byte counts. A periodic check calls ``measure``, which derives from them whether the agent
+    is working, how fast, and how long its messages wait. While ``lagged_bytes`` is not 0, the agent is marked as slow.
+    """
 
     def __init__(self, agent_id: int, window_bytes: int) -> None:
         self.agent_id = agent_id
@@ -109,6 +113,8 @@ class Consumer:
         # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is its value at the last
         # periodic check. If the two differ, the agent has made progress.
         self.released_bytes = self.checked_bytes = 0
+
+        # -- whether the agent is working
         # The agent last released credit, or began to have a backlog, at this time.
         self.progress_at = 0.0
         # The agent was last known to be working at this time: it finished a message, or had not yet exceeded its usual
@@ -119,6 +125,8 @@ class Consumer:
         # The slowest message took this long. That is forgotten after a window of fast messages.
         self._slowest_s = 0.0
         self._forget_slowest_at_bytes = 0
+
+        # -- how far behind it is
         # This many measurements in a row have shown a pace at which the backlog takes longer than publishers wait.
         self.slow_measurements = 0
         # A message waits about this long in the backlog. ``measure`` marks the current end of the backlog, and times
@@ -129,6 +137,8 @@ class Consumer:
         # The first entry of ``credits_held`` has been the same since this time.
         self.oldest_credit_since = 0.0
         self._oldest_credit: ConsumerCredit | None = None
+
+        # -- while it is marked as slow
         # The agent held this many bytes when it was marked as slow. The value is 0 if the agent is not slow.
         self.lagged_bytes = 0
         # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
@@ -148,9 +158,11 @@ class Consumer:
 
     def measure(self, now: float) -> None:
         """Update the times. Doing that periodically saves reading the clock for each message."""
-        if self.released_bytes != self.checked_bytes:
+        handled_bytes = self.released_bytes - self.checked_bytes
+        usual_message_s = min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S)
+        if handled_bytes:
             # Estimate how long the backlog will take at the pace since the last progress.
-            backlog_s = (now - self.progress_at) * self.held_bytes / (self.released_bytes - self.checked_bytes)
+            backlog_s = (now - self.progress_at) * self.held_bytes / handled_bytes
             if backlog_s > LAG_LIMIT_S:
                 self.slow_measurements += 1
             else:
@@ -158,16 +170,19 @@ class Consumer:
             self.record_work(now)
             self.checked_bytes = self.released_bytes
             self.progress_at = now
-        elif now + LAG_LIMIT_S < self.message_began_at + min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S):
+        elif now + LAG_LIMIT_S < self.message_began_at + usual_message_s:
             # The current message is still within its usual time, so the agent counts as working. This stops
             # ``LAG_LIMIT_S`` early, because a throttle lasts that long after the last sign of work.
             self.worked_at = now
+
+        # Until the agent reaches the mark, the delay is at least the mark's age. Afterwards, it is at most that age.
         if self.released_bytes < self._marked_bytes:
             self.delay_s = max(self.delay_s, now - self._marked_at)
         else:
             self.delay_s = min(self.delay_s, now - self._marked_at) if self.held_bytes else 0.0
             self._marked_at = now
             self._marked_bytes = self.released_bytes + self.held_bytes
+
         oldest_credit = next(iter(self.credits_held.values()), None)
         if oldest_credit is not self._oldest_credit:
             self._oldest_credit = oldest_credit
@@ -192,8 +207,9 @@ class SlowConsumers:
         receivers: Callable[[bytes], int],
         missed: Callable[[int, Origin, int, int], None],
     ) -> None:
-        """``receivers(topic)`` returns the number of local agents that receive a topic.
+        """Begin without any consumers.
 
+        ``receivers(topic)`` returns the number of local agents that receive a topic.
         ``missed(agent_id, origin, first, count)`` tells an agent that it has missed ``count`` messages, starting at
         sequence number ``first``.
         """
@@ -201,8 +217,9 @@ class SlowConsumers:
         self._mailboxes = mailboxes
         self._receivers = receivers
         self._missed = missed
+        # This is ``HOLD_UP_S``, extended by as much as the configured minimum wait extends ``LAG_LIMIT_S``.
         self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
-        self._room_bytes = ROOM_WINDOWS * runtime.window_bytes
+        self._buffer_bytes = ROOM_WINDOWS * runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
         # These consumers have a backlog, or had one at the last check.
         self.holding: dict[Consumer, None] = {}
@@ -225,7 +242,8 @@ class SlowConsumers:
             consumer = self._consumers[agent_id] = Consumer(agent_id, self._runtime.window_bytes)
         if not consumer.lagged_bytes:
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
-        if consumer.gaps or consumer.held_bytes >= self._room_bytes:
+        # Once a slow consumer has missed messages, its buffer counts as full until the gaps have been reported.
+        if consumer.gaps or consumer.held_bytes >= self._buffer_bytes:
             if not urgent_bytes or consumer.urgent_bytes >= URGENT_BYTES:
                 return None
             consumer.urgent_bytes += urgent_bytes
@@ -321,6 +339,7 @@ class SlowConsumers:
             consumer.measure(now)
             if consumer.lagged_bytes:
                 self._check_slow_consumer(consumer)
+            # The consumer may have just recovered.
             if not consumer.lagged_bytes:
                 self._check(consumer, now)
         for callback in self.on_checked:
@@ -330,21 +349,23 @@ class SlowConsumers:
     def _check(self, consumer: Consumer, now: float) -> None:
         """Report an agent that is stalling a publisher, and mark it as a slow consumer if it may be skipped."""
         credits_held = consumer.credits_held.items()
-        late = [(source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)]
+        stalled_sources = [
+            (source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)
+        ]
         if not consumer.held_bytes:
             self.holding.pop(consumer, None)
-        if not late:
+        if not stalled_sources:
             if not consumer.held_bytes or now - max(consumer.progress_at, consumer.worked_at) < self._wait_s:
                 self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
             return
-        first_source, _ = late[0]
+        first_source, _ = stalled_sources[0]
         reason = self._explain(consumer, first_source.origin.group, now)
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
-        if any(self.may_skip(consumer, source, credit.topic) for source, credit in late):
+        if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
             self._stop_waiting(consumer)
         elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
             # A publisher on another node stops waiting by itself.
-            for source, credit in late:
+            for source, credit in stalled_sources:
                 if source.origin.node_id == self._runtime.node_id:
                     credit.waive()
 
@@ -363,6 +384,7 @@ class SlowConsumers:
         return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"
 
     def _stop_waiting(self, consumer: Consumer) -> None:
+        """Mark an agent as a slow consumer, and return all the credit that it holds."""
         credits_held = consumer.credits_held
         consumer.credits_held = {}
         consumer.lagged_bytes = consumer.held_bytes
@@ -381,7 +403,7 @@ class SlowConsumers:
         Nothing happens until the agent's buffer is half empty. The agent is then told which messages it has missed. If
         its backlog has also shrunk to a quarter of ``lagged_bytes``, the agent no longer counts as slow.
         """
-        if consumer.held_bytes > self._room_bytes // 2:
+        if consumer.held_bytes > self._buffer_bytes // 2:
             return
         self._report_gaps(consumer)
         if consumer.held_bytes <= consumer.lagged_bytes // 4:

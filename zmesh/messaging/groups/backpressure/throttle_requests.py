@@ -4,6 +4,9 @@ A publisher stops waiting for a subscriber that keeps its flow control window fu
 misses messages. A *throttle* prevents that for an agent that is slow but working. Whenever the agent makes progress,
 its node sends the publisher an *allowance*: the number of further bytes that it may publish. ``throttles.py`` is the
 publisher's side.
+
+An agent's *backlog* is the bytes that it has received but not handled. Its ``Consumer`` (``slow_consumers.py``) tracks
+the backlog, the publishers' credit that it holds, and its *gaps*, the messages that it has missed.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class _SlowAgent(Struct):
     # ``reported_bytes`` in total.
     reported_at: float
     reported_bytes: int
-    # Maps each target to the time at which its publisher last granted the throttle.
+    # Maps each target to the time at which its publisher last granted the throttle, or to ``-inf`` if it has not.
     targets: dict[_Target, float] = {}
 
 
@@ -100,7 +103,7 @@ class ThrottleRequests:
             consumer = agent.consumer
             if consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2:
                 del self._agents[agent_id]
-                self._send(agent, None)
+                self._send(agent, allowance_bytes=None)
             elif consumer.worked_at > agent.reported_at and agent.targets:
                 handled_bytes = consumer.released_bytes - agent.reported_bytes
                 agent.reported_at = consumer.worked_at
@@ -117,15 +120,19 @@ class ThrottleRequests:
             wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
             # An agent that is clearly too slow asks ahead of time, because only a throttle protects it in an outage.
-            at = now + BEHIND_S if consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS else now
-            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, at)]
+            is_clearly_slow = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
+            as_of = now + BEHIND_S if is_clearly_slow else now
+            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, as_of)]
             targets = [_Target(origin.node_id, origin.group) for origin in blocked]
             if consumer.gaps:
                 targets += self._by_subscription(consumer, list(consumer.gaps))
             wanted_bytes = min(consumer.held_bytes // 2, window_bytes)
+
         if targets and consumer.agent_id not in self._agents:
             # Progress from before the publisher was blocked does not count, because the agent may have stopped then.
-            reported_at = now - BEHIND_S + 2 * CHECK_INTERVAL_S
+            # The margin allows for progress being noticed only at the periodic checks.
+            blocked_at = now - BEHIND_S
+            reported_at = blocked_at + 2 * CHECK_INTERVAL_S
             self._agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, reported_at, consumer.released_bytes)
         for target in targets:
             self._agents[consumer.agent_id].targets.setdefault(target, -inf)
@@ -154,6 +161,7 @@ class ThrottleRequests:
             self._unicast.send_control(target.node_id, request)
 
     def _receive_grant(self, node_id: str, grant: ThrottleGrant, _body: bytes | None) -> None:
+        """Return a publisher's credit early, because its throttle now limits the agent's backlog."""
         agent = self._agents.get(grant.agent_id)
         target = _Target(node_id, grant.group)
         if agent is None or target not in agent.targets:
@@ -164,6 +172,8 @@ class ThrottleRequests:
         for source, credit in list(consumer.credits_held.items()):
             if credit.size > credit.waived_bytes and target.covers(source.origin):
                 credit.waive()
+
+        # An agent that is being skipped gets all messages again once each of its publishers has a recent grant.
         if consumer.lagged_bytes and now - min(agent.targets.values()) < LAG_LIMIT_S:
             self._consumers.resume_waiting(consumer)
 

@@ -35,6 +35,8 @@ MAX_OUTAGE_S: Final = 15.0
 # These two limit the memory that peers can claim. Further requests are not granted.
 MAX_SLOW_GROUPS: Final = 10_000
 MAX_THROTTLES_PER_GROUP: Final = 10_000
+# A node reports this backlog for a subscriber that keeps up.
+KEEPS_UP: Final = 0
 
 
 class ThrottledTopics(Protocol):
@@ -121,13 +123,13 @@ class Throttles:
 
     def may_wait_for_busy_node(self, node_id: str, group: str | None) -> bool:
         """Record that a node's handlers block its event loop. Returns whether waiting holds back nobody else."""
-        slow = self._open(group)
+        slow = self._get_or_add_group(group)
         if slow is None:
             return False
         slow.busy_until[node_id] = self._runtime.clock() + self._lifetime_s
         slow.awaited.pop(node_id, None)
         others = [backlog for other, backlog in slow.backlogs.items() if other not in slow.busy_until]
-        return not slow.awaited and 0 not in others
+        return not slow.awaited and KEEPS_UP not in others
 
     def forget_peer(self, node_id: str) -> None:
         """End the throttles of a node that cannot return."""
@@ -141,21 +143,25 @@ class Throttles:
         for group, slow in list(self.groups.items()):
             if now < slow.survey_at:
                 continue
-            for (node_id, agent_id), throttle in list(slow.throttles.items()):
-                if node_id in self._away and throttle.is_granted:
-                    throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
-                if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
-                    self._end(group, node_id, agent_id)
-            slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
+            self._expire(group, slow, now)
             if slow.throttles or slow.busy_until:
                 slow.awaited.clear()
                 self._survey(group, slow)
-                self._decide(group, slow)
+                self._update_grants(group, slow)
             else:
                 del self.groups[group]
                 if group is not None:
                     self._index.discard(group, group)
         return min((slow.survey_at for slow in self.groups.values()), default=inf)
+
+    def _expire(self, group: str | None, slow: _SlowGroup, now: float) -> None:
+        """Drop a group's throttles and busy notices that were not renewed in time."""
+        for (node_id, agent_id), throttle in list(slow.throttles.items()):
+            if node_id in self._away and throttle.is_granted:
+                throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
+            if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
+                self._end(group, node_id, agent_id)
+        slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
 
     def _throttles_of(self, group: str | None) -> Iterator[tuple[str, _Throttle]]:
         """Yield the throttles that concern a group, each with the node that has requested it."""
@@ -165,7 +171,8 @@ class Throttles:
                 for (node_id, _), throttle in self.groups[name].throttles.items():
                     yield node_id, throttle
 
-    def _open(self, group: str | None) -> _SlowGroup | None:
+    def _get_or_add_group(self, group: str | None) -> _SlowGroup | None:
+        """Return a group's state, and survey the group if it is new. Returns None if there are too many groups."""
         if group not in self.groups and len(self.groups) < MAX_SLOW_GROUPS:
             slow = self.groups[group] = _SlowGroup()
             if group is not None:
@@ -180,13 +187,16 @@ class Throttles:
             self._topics.update_room(group)
 
     def _receive_request(self, node_id: str, request: ThrottleRequest, _body: bytes | None) -> None:
+        """Begin or renew a throttle. A request without an allowance ends it."""
         group = request.group
         if request.allowance_bytes is None:
             self._end(group, node_id, request.agent_id)
             return
-        if group is not None and (name_error(group) or not self._runtime.access.may(node_id, Act.WATCH, group)):
-            return
-        slow = self._open(group)
+        if group is not None:
+            is_allowed = not name_error(group) and self._runtime.access.may(node_id, Act.WATCH, group)
+            if not is_allowed:
+                return
+        slow = self._get_or_add_group(group)
         if slow is None or len(slow.throttles) >= MAX_THROTTLES_PER_GROUP:
             return
         throttle = slow.throttles.setdefault((node_id, request.agent_id), _Throttle(request))
@@ -198,7 +208,7 @@ class Throttles:
             self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
             self._topics.update_room(group)
         else:
-            self._decide(group, slow)
+            self._update_grants(group, slow)
 
     def _survey(self, group: str | None, slow: _SlowGroup) -> list[str]:
         """Ask the receiving nodes for their backlogs. Returns the nodes that were asked."""
@@ -207,8 +217,8 @@ class Throttles:
         for node_id in nodes:
             if node_id not in self._unicast.supporting_throttles:
                 # A node before version 0.9 cannot answer, so it counts as faster.
-                slow.backlogs[node_id] = 0
-        faster = [node_id for node_id in nodes if slow.backlogs[node_id] == 0 and node_id not in slow.busy_until]
+                slow.backlogs[node_id] = KEEPS_UP
+        faster = [node_id for node_id in nodes if slow.backlogs[node_id] == KEEPS_UP and node_id not in slow.busy_until]
         # If there are too many nodes, ask only those known to keep up. If none does, rotate through all nodes.
         if len(nodes) > MAX_SURVEYED_NODES:
             start = slow.surveys * MAX_SURVEYED_NODES % len(nodes)
@@ -225,16 +235,17 @@ class Throttles:
         if slow is not None and node_id in slow.backlogs:
             slow.backlogs[node_id] = report.backlog_bytes
             slow.awaited.pop(node_id, None)
-            self._decide(report.group, slow)
+            self._update_grants(report.group, slow)
 
-    def _decide(self, group: str | None, slow: _SlowGroup) -> None:
+    def _update_grants(self, group: str | None, slow: _SlowGroup) -> None:
         """Grant the throttles that hold back no faster subscriber, and suspend the others."""
         if slow.awaited:
             return
         smallest_backlog = min((size for size in slow.backlogs.values() if size is not None), default=inf)
+        are_all_behind = smallest_backlog > KEEPS_UP
         max_backlog = smallest_backlog + MAX_LEAD_WINDOWS * self._runtime.window_bytes
         for (node_id, agent_id), throttle in slow.throttles.items():
-            is_granted = smallest_backlog > 0 and throttle.request.backlog_bytes <= max_backlog
+            is_granted = are_all_behind and throttle.request.backlog_bytes <= max_backlog
             if is_granted == throttle.is_granted:
                 continue
             throttle.is_granted = is_granted

@@ -52,7 +52,7 @@ class TopicAdmission:
         self._batch: dict[str, int] = {}
         self._batch_ends_at = -inf
         # Once the batch has this many groups, further publications wait.
-        self._yield_at = TOPICS_PER_ITERATION
+        self._yield_at_size = TOPICS_PER_ITERATION
         self._waiting: OrderedDict[str, list[asyncio.Future[None]]] = OrderedDict()
         # These publications are waiting, or were admitted and have yet to run. No later one may overtake them.
         self._queued = 0
@@ -63,7 +63,7 @@ class TopicAdmission:
         return self._queued > 0
 
     @property
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
         return self._max_topics + self._spare_topics - len(self._publisher.published)
 
     async def admit(self, group: str) -> None:
@@ -73,8 +73,9 @@ class TopicAdmission:
         """
         if self._runtime.clock() >= self._batch_ends_at:
             self._begin_batch()
-        must_yield = len(self._batch) >= self._yield_at
-        if self._queued or must_yield or self._room <= 0 or self._publisher.is_crowded:
+        must_yield = len(self._batch) >= self._yield_at_size
+        must_evict = self._free_slots <= 0 or self._publisher.is_crowded
+        if self._queued or must_yield or must_evict:
             admitted: asyncio.Future[None] = self._runtime.loop.create_future()
             self._waiting.setdefault(group, []).append(admitted)
             if self._task is None:
@@ -103,9 +104,9 @@ class TopicAdmission:
                 # with the full timeout.
                 groups = len(self._waiting)
                 await self._make_room()
-                if self._room > 0:
-                    self._yield_at = min(BATCH_TOPICS, len(self._batch) + TOPICS_PER_ITERATION)
-                    self._wake(min(self._room, self._yield_at - len(self._batch)))
+                if self._free_slots > 0:
+                    self._yield_at_size = min(BATCH_TOPICS, len(self._batch) + TOPICS_PER_ITERATION)
+                    self._wake(min(self._free_slots, self._yield_at_size - len(self._batch)))
                 else:
                     reason = (
                         f"a node can publish to at most {self._max_topics} groups that have subscribers or retained "
@@ -130,10 +131,11 @@ class TopicAdmission:
 
     def _begin_batch(self) -> None:
         self._batch = {}
-        self._yield_at = TOPICS_PER_ITERATION
+        self._yield_at_size = TOPICS_PER_ITERATION
         self._batch_ends_at = self._runtime.clock() + BATCH_TIMEOUT_S
 
     async def _finish_batch(self) -> None:
+        """Wait until the first message of each new topic is acknowledged, or the batch times out. Begin the next."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._batch_ends_at - self._runtime.clock()):
                 for group, first in list(self._batch.items()):
@@ -143,14 +145,15 @@ class TopicAdmission:
         self._begin_batch()
 
     async def _make_room(self) -> None:
-        if self._room > 0 and not self._publisher.is_crowded:
+        """Evict idle topics if there are too many. If no slot becomes free, keep trying for ``ROOM_TIMEOUT_S``."""
+        if self._free_slots > 0 and not self._publisher.is_crowded:
             return
         self._publisher.forget_idle()
-        if self._room <= 0 and self.release_topics is not None:
+        if self._free_slots <= 0 and self.release_topics is not None:
             await self.release_topics()
             self._publisher.forget_idle()
         until = self._runtime.clock() + ROOM_TIMEOUT_S
-        while self._room <= 0 and self._runtime.clock() < until:
+        while self._free_slots <= 0 and self._runtime.clock() < until:
             # A topic cannot be evicted while its messages are unacknowledged.
             await asyncio.sleep(ROOM_INTERVAL_S)
             self._publisher.forget_idle()
