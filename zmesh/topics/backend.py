@@ -1,4 +1,13 @@
-"""The interface between typed topics and a node, which may be in another process (docs/spec/17-clients.md)."""
+"""The interface between typed topics and a node, which may be in another process (docs/spec/17-clients.md).
+
+``Topic`` and ``Subscription`` serialize values, and leave the rest to a ``TopicBackend``, which deals only in bytes.
+The backend is either the node in this process, or a client's connection to a node. The structs below are what such a
+client and its node exchange.
+
+A subscription is a stream of ``EventBatch`` items, which the subscriber pulls one at a time. On the node, each
+subscription is an agent. The subscriber is either a ``@zmesh.subscriber`` function, or a *loop*: code that iterates
+over ``topic.subscribe()``.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +20,7 @@ from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import EventId, check_seconds, checked_group, checked_queue
 
+# A warning about missed events gives this reason if ``EventBatch.was_forbidden`` is set.
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
 # A longer ttl is shortened to a century, so that the store's times cannot overflow.
 MAX_TTL_S: Final = 100 * 365 * 86_400
@@ -28,9 +38,12 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     clear: bool = False
     """Instead of publishing the events, clear the retained values of their keys."""
     classes: str = ""
-    """The header that lists the classes of the topic's type. A node of version 0.6 ignores it."""
+    """The names of the classes in the topic's type (``class_names.py``). A node of version 0.6 ignores them."""
     reader: int = 0
-    """The agent of the loop or subscriber that publishes to its own topic. A node before version 0.9 ignores it."""
+    """If a subscriber publishes to a topic that it reads itself, this is its subscription's agent id, and otherwise 0.
+
+    The node needs it to keep the subscriber from waiting for itself. A node before version 0.9 ignores it.
+    """
 
 
 PLAIN: Final = PublishOptions()
@@ -42,7 +55,9 @@ def publish_options(
     *, retain: bool, ttl_s: float | None, durable: bool, sealed: bool = False, classes: str = ""
 ) -> PublishOptions:
     """Check the options of a publication. Raises ``UsageError``."""
-    if not (classes or durable or sealed or ttl_s is not None):
+    has_other_options = classes or durable or sealed or ttl_s is not None
+    if not has_other_options:
+        # The two usual cases share constants, so that they create no object.
         return RETAIN if retain else PLAIN
     if retain and (durable or sealed):
         raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
@@ -56,7 +71,7 @@ def publish_options(
 
 
 class PackedEvent(Struct, array_like=True, eq=False, gc=False):
-    """A serialized value and its key. Two events with the same value are different events."""
+    """A serialized value and its key. Events are compared by identity, because the same value may be sent twice."""
 
     payload: bytes
     key: str
@@ -83,9 +98,12 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
     program: str = ""
     """The name under which ``zmesh topics`` shows a client's subscription."""
     command: str = ""
-    """For a durable loop, a hash of its script's path and arguments. Only that command's next version replaces it."""
+    """Identifies the program of a durable loop, by a hash of its script's path and arguments.
+
+    If a later run of the same command subscribes with another pattern, its queue group can replace this one.
+    """
     last: int = 0
-    """How many retained messages to receive first. Only frontends offer this, so it is never sent over a socket."""
+    """How many retained messages to receive first. Only code in the node's own process sets this."""
 
     def checked(self) -> Self:
         """Raise ``UsageError`` if the options are invalid for a typed or a durable subscription."""
@@ -116,37 +134,44 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
 class EventBatch(Struct, omit_defaults=True):
     """One item of a subscription's stream.
 
-    The node prepares the next batch as soon as the subscriber has taken the previous one. Where the node must know that
-    the subscriber has *finished* an event, it sends an empty batch next, which the subscriber takes only afterwards.
-    An attached client saves these round trips by confirming a batch only when it asks for the next one.
+    The node learns only that the subscriber has *taken* a batch, and then prepares the next. Sometimes it must also
+    know that the subscriber has *finished* an event. It then sends an empty batch after the event, because the
+    subscriber takes that batch only when it is ready for more.
+
+    A client that is attached to a node in another process saves these round trips. It confirms each batch only when it
+    asks for the next one.
     """
 
     events: list[EncodedEvent] = []
     is_first: bool = False
-    """The node has subscribed. A second such batch means that the client has subscribed again, on another node."""
+    """Marks the batch that confirms the subscription. It comes again if the client resubscribes on another node."""
     missed: int = 0
     """How many events were dropped just before this batch."""
     is_on_own_node: bool = False
-    """The first batch has this if it comes from the client's own node, so the field is never sent over a socket."""
+    """In the first batch: whether the node runs in the client's own process. It is never true over a socket."""
     agent_id: int = 0
-    """The first batch names the subscription's agent, unless the node runs version 0.6."""
+    """In the first batch: the id of the subscription's agent. A node of version 0.6 leaves it at 0."""
     sources: list[tuple[int, str, int, str]] = []
-    """Runs of consecutive events: their count, publisher, time and classes. A node of version 0.6 sends none."""
+    """Where the events came from, in their order. A node of version 0.6 leaves this empty.
+
+    Each entry describes a run of consecutive events, as (count, publisher, time of publication, class names).
+    """
     was_forbidden: bool = False
-    """The policy is why events were missed. A node of version 0.6 does not say so."""
+    """Whether the access policy caused the ``missed`` events. A node of version 0.6 never sets this."""
 
 
 class EventRejection(Struct):
-    """Makes a dead letter of the durable event that a subscription has just received, and cannot decode."""
+    """Tells the node that a subscriber cannot decode its current durable event, which then becomes a dead letter."""
 
     agent_id: int
     durable_id: str
     reason: str
 
 
-# This many empty batches follow a durable event. By taking the first, the subscriber acknowledges the event. The second
-# tells the subscriber that the node has the acknowledgement. A subscriber that is closing leaves the third untaken,
-# which keeps the node from giving it another event.
+# This many empty batches follow each durable event:
+# 1. By taking the first, the subscriber acknowledges the event.
+# 2. The second tells the subscriber that the node has received the acknowledgement.
+# 3. By taking the third, the subscriber asks for another event. A subscriber that is closing does not take it.
 ACKNOWLEDGEMENT_BATCHES: Final = 3
 
 
@@ -157,10 +182,16 @@ class BatchStream(Protocol):
     """Returns the monotonic time in seconds, which is virtual in a simulation."""
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
-        """Return None once the stream has ended. ``TimeoutError``, cancellation and Ctrl-C leave it open."""
+        """Return the next batch, or None once the stream has ended.
+
+        The stream stays open after a ``TimeoutError``, a cancellation or Ctrl-C.
+        """
 
     def keep_empty_batches(self) -> None:
-        """Skip no empty batch from now on, so that the subscriber can acknowledge an event without getting another."""
+        """Make ``receive`` return the empty batches too. Only a stream that normally skips them overrides this.
+
+        A closing subscriber needs them, to acknowledge its last event without asking for another.
+        """
         return
 
     async def aclose(self) -> None: ...

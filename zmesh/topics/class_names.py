@@ -8,6 +8,9 @@ but the header is ``pets:Dog pets:Animal``. If the subscriber has loaded ``Dog``
 
 A header has one *lineage* for each class of the publisher's type, separated by commas. A lineage is the name of a class
 followed by the names of its bases, separated by spaces. *Twins* are different classes that are encoded alike.
+
+Types are given as nodes of the serializer's type ``graph``. There, a ``Record`` is a class with fields, and
+``Alternatives`` is a union, whose ``leaves`` are its members. A ``Reader`` decodes payloads of one type.
 """
 
 from __future__ import annotations
@@ -54,11 +57,13 @@ def header_of(source: graph.Type | type, _module_count: int, sent: type | None =
     # Look into unions and containers, but not into the fields of a class.
     outer_types = graph.all_types(kind, enters=lambda each: not isinstance(each, graph.Record))
     records = list(filter(_is_class, outer_types))
-    ambiguous = [
-        graph.generic_origin(own.cls) for own in records if any(_could_be_read_as(own, other) for other in records)
-    ]
+    ambiguous = []
+    for record in records:
+        if any(_could_be_read_as(record, other) for other in records):
+            ambiguous.append(graph.generic_origin(record.cls))
     if not ambiguous and not any(map(_has_base_or_twin, records)):
         return ""
+
     entries = []
     for record in records:
         lineage = classes.lineage(record.cls)
@@ -84,6 +89,8 @@ def _narrowed(kind: graph.Type, lineages: list[list[str]]) -> Any:
             # The ellipsis of ``tuple[int, ...]`` is no type.
             arguments.append(argument if argument is ... else _narrowed(resolve(argument), lineages))
         return container[tuple(arguments)]
+
+    # Any other type is treated as a union, possibly with itself as the only member.
     members = kind.leaves if isinstance(kind, graph.Alternatives) else [kind]
     # A member with metadata is left as it is, so that its constraints still apply.
     unconstrained = [member for member in members if get_origin(member.annotation) is not Annotated]
@@ -135,11 +142,11 @@ def _readers(reader: Reader, header: str, _module_count: int) -> tuple[Reader, R
     sent_lineage = next((lineage for lineage in lineages if OWN_CLASS in lineage), [])
     kind = reader.type
     members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
-    possible = [
-        member
-        for member in members
-        if not (_is_class(member.core) and classes.is_other_member(member.core.cls, sent_lineage, lineages))
-    ]
+    possible = []
+    for member in members:
+        is_ruled_out = _is_class(member.core) and classes.is_other_member(member.core.cls, sent_lineage, lineages)
+        if not is_ruled_out:
+            possible.append(member)
     if not possible:
         raise Mismatch("", f"it is an instance of {sent_lineage[0]!r:.200}")
     if len(possible) < len(members):

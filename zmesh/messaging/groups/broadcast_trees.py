@@ -6,6 +6,9 @@ be able to resend those broadcasts, each node buffers its latest ones even while
 
 In a wide mesh, a node's trees are *dormant* until the node sends or hears of a broadcast. Until then, the node answers
 handshakes (*greetings*) from its neighbours, but opens no connections itself.
+
+The ``Overlay`` chooses a few *neighbours* for each node. ``Plumtree`` decides which of them get each frame, which
+travels in a ``Gossip`` message. In a ``Positions`` message, a node says how far it has received from each publisher.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class BroadcastTrees:
         signer: BroadcastSigning,
         progressed: Callable[[], None],
     ) -> None:
-        """``progressed`` is called when neighbours have accepted or acknowledged broadcasts of this node."""
+        """Begin with the trees off. ``progressed`` is called when neighbours accept or acknowledge own broadcasts."""
         self.is_on = False
         self._runtime = runtime
         self._links = links
@@ -132,8 +135,9 @@ class BroadcastTrees:
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
             self._first_receivers.pop(node_id, None)
-            if self._overlay.down(now, node_id):
-                self._remove(now, node_id)
+            was_neighbour = self._overlay.down(now, node_id)
+            if was_neighbour:
+                self._remove_neighbour(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
             # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
             # The state machine sends such a handshake only after ``settle`` has cleared its ``is_new`` flag.
@@ -144,14 +148,15 @@ class BroadcastTrees:
         sender = self._unverified.pop(node_id, "")
         if sender in self._neighbours:
             # Repeating the handshake makes the neighbour resend the broadcasts that could not be verified before.
-            self._add(now, sender, is_greeting=True)
+            self._add_neighbour(now, sender, is_greeting=True)
 
     def member_away(self, node_id: str) -> None:
         """Remove a node from the trees, because it has died or left the mesh."""
         now = self._runtime.clock()
         self._rings.discard(node_id)
-        if self._overlay.down(now, node_id):
-            self._remove(now, node_id)
+        was_neighbour = self._overlay.down(now, node_id)
+        if was_neighbour:
+            self._remove_neighbour(now, node_id)
         self._overlay.changed(now)
 
     def forget_member(self, node_id: str) -> None:
@@ -189,7 +194,7 @@ class BroadcastTrees:
         """
         self._is_client = True
 
-    def _wake(self, now: float) -> None:
+    def _activate(self, now: float) -> None:
         """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
         self._is_dormant = False
         self._first_receivers = dict.fromkeys(self._members)
@@ -201,9 +206,10 @@ class BroadcastTrees:
         self._runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         now = self._runtime.clock()
         for node_id in list(self._neighbours):
-            if self._overlay.down(now, node_id):
-                self._neighbours[node_id].push(encode_tree(LeaveTree()), None, None)
-                self._remove(now, node_id)
+            was_neighbour = self._overlay.down(now, node_id)
+            if was_neighbour:
+                self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
+                self._remove_neighbour(now, node_id)
         self._own.clear()
 
     def leave(self) -> None:
@@ -223,10 +229,12 @@ class BroadcastTrees:
             machine.set_incarnation(self._runtime.incarnation)
         if self.is_on:
             if self._is_dormant:
-                self._wake(self._runtime.clock())
+                self._activate(self._runtime.clock())
             self._own.add(machine.own.expected)
         credit = self._credit = self._own.credit_for(len(data))
-        self._apply(machine.publish(self._runtime.clock(), count, len(data), SignedFrame(data, b"", None)))
+        # ``_send`` signs the frame when it first goes to a neighbour.
+        unsigned = SignedFrame(data, b"", None)
+        self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
         self._credit = None
         credit.release()
 
@@ -261,40 +269,44 @@ class BroadcastTrees:
             if self.is_on and sender in self._members:
                 self._receive(self._runtime.clock(), sender, message)
             self._credit = None
-            if credit.is_held_after_input():
+            is_still_held = credit.drop_first_reference()
+            if is_still_held:
                 held += 1
         return held
 
     def _receive(self, now: float, sender: str, message: TreeMessage | LeaveTree) -> None:
         if isinstance(message, LeaveTree):
-            if self._overlay.left(now, sender):
-                self._remove(now, sender)
+            must_remove = self._overlay.left(now, sender)
+            if must_remove:
+                self._remove_neighbour(now, sender)
             return
         is_greeting = isinstance(message, Positions) and message.kind in GREETINGS
-        if is_greeting and self._overlay.greeted(now, sender):
-            self._add(now, sender, is_greeting=False)
-        elif not is_greeting and self._overlay.heard(now, sender):
-            self._add(now, sender, is_greeting=True)
+        must_add = self._overlay.greeted(now, sender) if is_greeting else self._overlay.heard(now, sender)
+        if must_add:
+            # One of the two nodes must begin the handshake.
+            self._add_neighbour(now, sender, is_greeting=not is_greeting)
         if sender not in self._neighbours:
             return
         if isinstance(message, Gossip) and not self._is_acceptable(message.frame, sender):
             return
         if self._is_dormant or self.machine.is_new:
-            self._wake_for(now, message)
+            self._activate_if_in_use(now, message)
         self._apply(self.machine.receive(now, sender, message))
 
-    def _wake_for(self, now: float, message: TreeMessage) -> None:
+    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
         """Activate the trees if ``message`` shows that some node has sent a broadcast."""
         if self._is_dormant and now >= self._new_until:
+            # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
             self.machine.settle()
+        shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
             # If the neighbour lists earlier broadcasts, the trees were already in use when this node joined.
-            # So do not call ``_wake``: it would make all current members, even new ones, get those old broadcasts.
-            if message.entries:
+            # ``_activate`` would make all current members, even new ones, get those old broadcasts.
+            if shows_broadcasts:
                 self._is_dormant = False
                 self._first_receivers.clear()
-        elif self._is_dormant and (not isinstance(message, Positions) or message.entries):
-            self._wake(now)
+        elif self._is_dormant and shows_broadcasts:
+            self._activate(now)
 
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
         """Verify a frame's signature. Returns True for any duplicate, because the state machine drops duplicates."""
@@ -308,17 +320,19 @@ class BroadcastTrees:
         return self.is_genuine(frame, member.certificate, sender)
 
     def is_genuine(self, frame: BroadcastFrame, certificate: bytes, sender: str) -> bool:
+        """Check a frame's signature. A frame also fails, for now, if its sending agent is not in the registry yet."""
         data: SignedFrame = frame.data
-        if self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
-            record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
-            origin = self._origin_of(frame.origin, frame.incarnation)
-            if self._newcomers.postpone(self._runtime.clock(), origin, record_groups):
-                self._unverified[frame.origin] = sender
-                return False
-            return True
-        reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
-        self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
-        return False
+        if not self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
+            reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
+            self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
+            return False
+
+        record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
+        origin = self._origin_of(frame.origin, frame.incarnation)
+        must_wait = self._newcomers.postpone(self._runtime.clock(), origin, record_groups)
+        if must_wait:
+            self._unverified[frame.origin] = sender
+        return not must_wait
 
     # -- neighbours ----------------------------------------------------------------------------------------------------
 
@@ -330,14 +344,14 @@ class BroadcastTrees:
         """Repeat the handshake after a session reset, so that the neighbour adds this node to its trees again."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_over:
-            self._add(self._runtime.clock(), node_id, is_greeting=True)
+            self._add_neighbour(self._runtime.clock(), node_id, is_greeting=True)
 
-    def _add(self, now: float, node_id: str, *, is_greeting: bool) -> None:
+    def _add_neighbour(self, now: float, node_id: str, *, is_greeting: bool) -> None:
         self._drop_link(node_id)
         self._neighbours[node_id] = NeighbourLink(self._runtime, self._links.link_to_node(node_id))
         self._apply(self.machine.add(now, node_id, is_greeting=is_greeting))
 
-    def _remove(self, now: float, node_id: str) -> None:
+    def _remove_neighbour(self, now: float, node_id: str) -> None:
         self._drop_link(node_id)
         self._apply(self.machine.remove(now, node_id))
 
@@ -350,11 +364,11 @@ class BroadcastTrees:
     def _reconcile_neighbours(self, now: float) -> None:
         changes = self._overlay.reconcile(now)
         for node_id in changes.leave:
-            self._neighbours[node_id].push(encode_tree(LeaveTree()), None, None)
+            self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
         for node_id in changes.drop:
-            self._remove(now, node_id)
+            self._remove_neighbour(now, node_id)
         for node_id in changes.greet:
-            self._add(now, node_id, is_greeting=True)
+            self._add_neighbour(now, node_id, is_greeting=True)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -371,7 +385,7 @@ class BroadcastTrees:
         if due is not None and due <= now:
             self._reconcile_neighbours(now)
         self._own.remove_delivered()
-        if any(neighbour.is_in_doubt for neighbour in self._neighbours.values()):
+        if any(neighbour.needs_checks for neighbour in self._neighbours.values()):
             return now
         return earliest(self.machine.next_deadline(), self._neighbours_due())
 
@@ -382,7 +396,7 @@ class BroadcastTrees:
         """Drop the neighbour if it is unreachable. Pause sending if it is too slow, and resume when it recovers."""
         if neighbour.is_over or neighbour.unreached_s(now) > self._overlay.try_s:
             self._overlay.down(now, node_id)
-            self._remove(now, node_id)
+            self._remove_neighbour(now, node_id)
         elif neighbour.lags(now):
             neighbour.is_held_back = True
             neighbour.clear()
@@ -419,7 +433,7 @@ class BroadcastTrees:
         if isinstance(message, Positions) and node_id in self._first_receivers:
             message = Positions(WITHOUT_SKIPPING.get(message.kind, message.kind), message.entries)
         if not isinstance(message, Gossip):
-            neighbour.push(encode_tree(message), None, None)
+            neighbour.push(encode_tree(message), credit=None, own=None)
             return
         if self._last_gossip is not message:
             data: SignedFrame = message.frame.data
@@ -443,7 +457,8 @@ class BroadcastTrees:
         )
         origin = self._origin_of(frame.origin, frame.incarnation)
         credit_window = DeliveredFrame(origin, credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
-        credit_window.delivered(self._local_members.deliver(BROADCAST_TOPIC, origin, published, credit_window))
+        unhandled_bytes = self._local_members.deliver(BROADCAST_TOPIC, origin, published, credit_window)
+        credit_window.delivered(unhandled_bytes)
 
     def _report_lost(self, lost: LostBroadcasts) -> None:
         origin = self._origin_of(lost.origin, lost.incarnation)
@@ -494,7 +509,7 @@ class SharedCredit:
         if not self._holders:
             self._release(self._size)
 
-    def is_held_after_input(self) -> bool:
+    def drop_first_reference(self) -> bool:
         """Drop the reference that this object was created with, and return whether other references remain.
 
         This method never gives the credit back to the sender. The caller must do so if the result is False.
@@ -647,8 +662,11 @@ class OwnBroadcasts:
     def remove_delivered(self) -> None:
         """Remove the frames that have been acknowledged."""
         before = len(self._frames)
-        while self._frames and next(iter(self._frames.values())).is_delivered():
-            del self._frames[next(iter(self._frames))]
+        while self._frames:
+            oldest = next(iter(self._frames.values()))
+            if not oldest.is_delivered():
+                break
+            del self._frames[oldest.first]
         if len(self._frames) < before:
             self._progressed()
 
@@ -664,7 +682,7 @@ class OwnBroadcasts:
 LAG_LIMIT_S: Final = 5.0
 
 
-class _Waiting(NamedTuple):
+class _QueuedPayload(NamedTuple):
     payload: bytes
     credit: SharedCredit | None
     own: OwnFrame | None
@@ -679,17 +697,21 @@ class NeighbourLink:
         self.is_held_back = False
         self._runtime = runtime
         self._route = Route(link, Kind.TREE, 0, 0, 0, 0, 0)
-        self._queue: deque[_Waiting] = deque()
+        self._queue: deque[_QueuedPayload] = deque()
         self._is_busy = False
         self._progress_at = runtime.clock()
         self._unreached_at: float | None = None
 
     def push(self, payload: bytes, credit: SharedCredit | None, own: OwnFrame | None) -> None:
-        """Send a message now if possible, or else add it to the queue."""
+        """Send a message now if possible, or else add it to the queue.
+
+        ``credit`` is held while the message is queued. ``own`` tracks the frame if this node has broadcast it.
+        """
         if own is not None:
             own.on_queued()
         link = self.link
-        if not self._queue and not self._is_busy and len(payload) <= INLINE_BYTES and link.budget > 0:
+        is_idle = not self._queue and not self._is_busy
+        if is_idle and len(payload) <= INLINE_BYTES and link.budget > 0:
             number = link.append(self._route, payload)
             if own is not None:
                 own.on_dequeued((link, number))
@@ -698,7 +720,7 @@ class NeighbourLink:
             self._progress_at = self._runtime.clock()
         if credit is not None:
             credit.hold()
-        self._queue.append(_Waiting(payload, credit, own))
+        self._queue.append(_QueuedPayload(payload, credit, own))
         if not self._is_busy:
             self._is_busy = True
             self._runtime.tasks.spawn(self._send_queue())
@@ -738,7 +760,7 @@ class NeighbourLink:
         return self.link.closed is not None
 
     @property
-    def is_in_doubt(self) -> bool:
+    def needs_checks(self) -> bool:
         """Whether the neighbour needs periodic checks, because it may be lagging or unreachable."""
         return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
 
@@ -761,7 +783,7 @@ class NeighbourLink:
         return 0.0 if self._unreached_at is None else now - self._unreached_at
 
 
-def _finish(waiting: _Waiting, sent: tuple[Outbox, int] | None) -> None:
+def _finish(waiting: _QueuedPayload, sent: tuple[Outbox, int] | None) -> None:
     if waiting.credit is not None:
         waiting.credit.release()
     if waiting.own is not None:

@@ -57,6 +57,7 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
             last = {"": len(record_group.payloads) - 1}
         else:
             last = {key: at for at, key in enumerate(record_group.keys)}
+        # All messages between two of these indexes are superseded.
         begin = 0
         for at in sorted(last.values()):
             if at > begin:
@@ -165,17 +166,22 @@ class ConflationBuffer:
         covered = 0
         chosen: dict[Subject, None] = {}
         for subject in asked or waiting.by_subject:
-            if (message := waiting.by_subject.get(subject)) is not None:
+            message = waiting.by_subject.get(subject)
+            if message is not None:
                 is_large = len(message.payload) > INLINE_BYTES
-                if chosen and (is_large or size >= FRAME_BYTES or len(chosen) >= MAX_IN_ROUND):
+                is_round_full = size >= FRAME_BYTES or len(chosen) >= MAX_IN_ROUND
+                if chosen and (is_large or is_round_full):
                     break
                 chosen[subject] = None
                 size += FRAME_BYTES if is_large else _size_of(message)
             covered += 1
-        # A regular round uses up the subscriber's request for the next batch. An answer about specific subjects does
-        # not.
-        self.is_wanted = self.is_wanted and bool(asked)
-        return [waiting.take(subject) for subject in chosen], covered if asked else 0
+
+        messages = [waiting.take(subject) for subject in chosen]
+        if asked:
+            return messages, covered
+        # Only a regular round uses up the subscriber's request for the next batch.
+        self.is_wanted = False
+        return messages, 0
 
 
 def _size_of(message: LatestMessage) -> int:
@@ -210,7 +216,7 @@ class ConflatingPublisher:
         self.abandoned: dict[str, tuple[int, list[tuple[ConflationBuffer, LatestMessage]]]] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
-        links.on_renewed.append(self._allow_all)
+        links.on_renewed.append(self._resume_after_reset)
 
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
         """Add or renew a subscription. Returns False if there are too many subscriptions.
@@ -272,9 +278,12 @@ class ConflatingPublisher:
 
     def waits_for(self, group: str, number: int) -> str | None:
         """Return the id of a node to which message ``number`` of ``group`` has yet to be sent, or None."""
-        buffers = (buffer for buffers in self._buffers_of(group) for buffer in buffers)
-        waiting = ((buffer.node_id, one) for buffer in buffers for one in buffer.waiting.by_subject.values())
-        return next((node_id for node_id, one in waiting if (one.group, one.number) == (group, number)), None)
+        for buffers in self._buffers_of(group):
+            for buffer in buffers:
+                waiting = buffer.waiting.by_subject.values()
+                if any(message.group == group and message.number == number for message in waiting):
+                    return buffer.node_id
+        return None
 
     def _buffers_of(self, group: str) -> list[list[ConflationBuffer]]:
         found = self._matching.get(group)
@@ -288,10 +297,12 @@ class ConflatingPublisher:
 
     def offer(self, group: str, prefix: str, frame: PublishedMessages) -> None:
         """Put a frame's messages into all matching buffers. ``prefix`` is the prefix of their message ids."""
-        if not (subscriptions := self._buffers_of(group)):
+        subscriptions = self._buffers_of(group)
+        if not subscriptions:
             return
         messages, replaced = latest_of(group, frame)
-        for buffer in (buffers[frame.priority] for buffers in subscriptions):
+        for buffers in subscriptions:
+            buffer = buffers[frame.priority]
             self._put(buffer, messages)
             for from_agent, first, count in replaced:
                 if from_agent != buffer.not_from:
@@ -346,18 +357,20 @@ class ConflatingPublisher:
 
     def _put(self, buffer: ConflationBuffer, messages: Sequence[LatestMessage]) -> None:
         for message in messages:
-            size = len(message.payload)
-            if size > INLINE_BYTES and self._unicast.limits.get(buffer.node_id) and self._is_too_large(buffer, message):
+            may_exceed_limit = len(message.payload) > INLINE_BYTES and self._unicast.limits.get(buffer.node_id)
+            is_lost = may_exceed_limit and self._lose_if_too_large(buffer, message)
+            if is_lost:
                 continue
             if message.from_agent != buffer.not_from:
                 for lost, cause in buffer.waiting.put(message):
                     self._lose(buffer, lost, cause, detail_of(cause, f"node {buffer.node_id}"))
         self._send_soon(buffer)
 
-    def _is_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
+    def _lose_if_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
         """Return whether a message exceeds the subscriber's size limit. If it does, also record the message as lost."""
         size = len(message.payload)
-        if is_too_large := self._unicast.is_too_large(buffer.node_id, size):
+        is_too_large = self._unicast.is_too_large(buffer.node_id, size)
+        if is_too_large:
             self._unicast.report_too_large(buffer.node_id, self._prefix_of(message), message.number, size)
         return is_too_large
 
@@ -389,14 +402,15 @@ class ConflatingPublisher:
             answer = ConflatedRound(request.topic, request.priority, *sent, [], len(request.subjects))
             self._unicast.send_control(node_id, answer)
 
-    def _allow_all(self, node_id: str) -> None:
+    def _resume_after_reset(self, node_id: str) -> None:
         """Resume sending to a node after a session reset. The node's requests for more messages may have been lost."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
         """Schedule the buffer to be sent in the next loop iteration. The delay lets more messages join the batch."""
-        if not buffer.is_sending and (buffer.asked or (buffer.is_wanted and buffer.waiting.by_subject)):
+        has_wanted_messages = buffer.is_wanted and buffer.waiting.by_subject
+        if not buffer.is_sending and (buffer.asked or has_wanted_messages):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)
             self._due[buffer] = None
@@ -406,7 +420,8 @@ class ConflatingPublisher:
         due = self._due
         self._due = {}
         runtime = self._runtime
-        copies = dict[bytes, None]()
+        # The PUB socket reaches all subscribers, so equal rounds are published only once.
+        copies: dict[bytes, None] = {}
         for buffer in sorted(due, key=lambda buffer: -buffer.priority):
             messages, covered = buffer.take_round()
             if self._is_leaving:
@@ -414,12 +429,14 @@ class ConflatingPublisher:
             round_ = ConflatedRound(
                 buffer.topic, buffer.priority, runtime.incarnation, runtime.wall_ms(), messages, covered
             )
-            if messages and len(messages[0].payload) > INLINE_BYTES and buffer.node_id != runtime.node_id:
+            is_large = messages and len(messages[0].payload) > INLINE_BYTES
+            if is_large and buffer.node_id != runtime.node_id:
                 buffer.is_sending = True
                 runtime.tasks.spawn(self._send_large(buffer, round_))
             else:
                 link = self._links.get(buffer.node_id)
-                if buffer.priority >= HIGH and messages and link is not None and link.unacknowledged:
+                is_urgent = buffer.priority >= HIGH and messages
+                if is_urgent and link is not None and link.unacknowledged:
                     # The link may be congested, so urgent messages are also sent on the PUB socket.
                     copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None
                 self._unicast.send_control(buffer.node_id, round_)

@@ -77,6 +77,8 @@ RTT_DECAY: Final = 0.8
 # A ``newest=True`` message is held back while its agent is busy. To prevent starvation, at most this many other
 # messages may overtake it. The message then enters the mailbox even if the agent is still busy.
 MAX_PASSED_OVER: Final = 2
+# A feed has this topic if its publisher is too old to support ``newest=True``. Such a publisher takes no requests.
+LEGACY_TOPIC: Final = b""
 
 
 class ConflatedFeed:
@@ -95,7 +97,6 @@ class ConflatedFeed:
     )
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
-        """``topic`` is empty if the publisher runs an old version of zmesh that does not support ``newest=True``."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
@@ -248,11 +249,14 @@ class ConflatingSubscriber:
         The mailbox requires that this runs in an event loop callback, outside any asyncio task.
         """
         self._awaits_refresh = False
-        for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
+        highest_first = self._overtaken < FAIRNESS_INTERVAL
+        for priority in sorted(range(PRIORITIES), reverse=highest_first):
             by_feed = self._pending[priority]
             in_flight = self._in_flight[priority]
-            while by_feed and not in_flight.held_bytes and self._deliver_next(by_feed, in_flight):
-                pass
+            while by_feed and not in_flight.held_bytes:
+                was_taken = self._deliver_next(by_feed, in_flight)
+                if not was_taken:
+                    break
 
     def _deliver_next(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
         """Deliver the next queued message, if possible. Returns whether a message was taken from the queue.
@@ -260,17 +264,21 @@ class ConflatingSubscriber:
         If no message from a publisher is left in the queue, this method also requests that publisher's next batch.
         """
         is_ready = not self._awaits_refresh and self._is_ready()
-        for feed in [feed for feed, pending in by_feed.items() if not pending.fresh_at]:
+        empty_feeds = [feed for feed, pending in by_feed.items() if not pending.fresh_at]
+        for feed in empty_feeds:
             if is_ready or feed.priority >= HIGH:
                 del by_feed[feed]
                 self._request_round(feed)
+
         for feed, pending in by_feed.items():
             if not pending.fresh_at:
                 continue
             subject, message = next(iter(pending.waiting.by_subject.items()))
             is_urgent = feed.priority >= HIGH and len(message.payload) <= INLINE_BYTES
-            if not is_urgent and not (is_ready and self._ensure_fresh(feed, pending, subject)):
-                return False
+            if not is_urgent:
+                may_deliver = is_ready and self._ensure_fresh(feed, pending, subject)
+                if not may_deliver:
+                    return False
             del pending.fresh_at[subject]
             # Move the feed to the end, so that the feeds take turns.
             by_feed[feed] = by_feed.pop(feed)
@@ -308,7 +316,8 @@ class ConflatingSubscriber:
         publisher replies or the request times out.
         """
         now = self._runtime.clock()
-        if now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s) or not feed.topic:
+        is_fresh = now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s)
+        if is_fresh or feed.topic == LEGACY_TOPIC:
             return True
         if not feed.refreshing:
             feed.refreshing = list(islice(pending.waiting.by_subject, MAX_ASKED))
@@ -325,10 +334,11 @@ class ConflatingSubscriber:
         return False
 
     def _deliver(self, feed: ConflatedFeed, message: LatestMessage, in_flight: InFlightCredit) -> None:
+        """Check a message against the policy, decrypt it if necessary, and put it into the agent's mailbox."""
         runtime = self._runtime
         node_id = feed.node_id
         group = message.group
-        if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
+        if feed.topic == LEGACY_TOPIC and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             # The agent has left the group.
             return
         access = runtime.access
@@ -344,6 +354,7 @@ class ConflatingSubscriber:
                 feed, message, LossCause.REFUSED, "the policy does not allow this node to subscribe to the group"
             )
             return
+
         prefix = id_prefix_of(node_id, feed.incarnation, topic_of(group))
         origin = Origin(node_id, prefix, group, is_retained=message.is_retained)
         record = RetainedMessage(
@@ -356,10 +367,12 @@ class ConflatingSubscriber:
         if message.trace is not None:
             runtime.tracing.follow(message.trace)
             messages = of_trace(messages, message.trace)
+
         credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
         self._passed_over = 0
         self.served_at = runtime.clock()
-        if any(self._pending[: feed.priority]):
+        is_lower_priority_waiting = any(self._pending[: feed.priority])
+        if is_lower_priority_waiting:
             self._overtaken += 1
         else:
             self._overtaken = 0
@@ -472,7 +485,7 @@ class ConflatingSubscribers:
             for feed in feeds.values():
                 if feed.topic == topic and feed.needs_request:
                     for subscriber in subscribers:
-                        subscriber.put(feed, (), 0.0)
+                        subscriber.put(feed, messages=(), fresh_at=0.0)
 
     def close(self) -> None:
         for agent_id in list(self._by_agent):
@@ -500,7 +513,8 @@ class ConflatingSubscribers:
 
         The publisher must already have confirmed the subscription.
         """
-        if last := max((subscriber.topics[topic] for subscriber in self.by_topic.get(topic, ())), default=0):
+        last = max((subscriber.topics[topic] for subscriber in self.by_topic.get(topic, ())), default=0)
+        if last:
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def has_received(self, node_id: str) -> bool:
@@ -572,6 +586,7 @@ class ConflatingSubscribers:
             # The policy needs the sender's registry record, which has not arrived yet. Retry until ``known_by``.
             runtime.loop.call_later(REFRESH_TIMEOUT_S, self._accept_round, node_id, round_, known_by)
             return
+
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
         confirmed = feed.refreshing[: round_.covered]
@@ -585,6 +600,8 @@ class ConflatingSubscribers:
             feed.needs_request = True
             feed.delay_ms = min(feed.delay_ms, delay_ms)
             feed.rtt_s *= RTT_DECAY
+
+        # A batch that has taken longer than usual is that much older.
         fresh_at = now - (delay_ms - feed.delay_ms) / 1000
         for subscriber in self.by_topic[topic]:
             wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
@@ -617,9 +634,10 @@ class ConflatingSubscribers:
         if not subscribers or frame.is_durable:
             return
         messages, replaced = latest_of(group, frame)
-        feed = self._feed(node_id, incarnation, b"", frame.priority)
+        feed = self._feed(node_id, incarnation, LEGACY_TOPIC, frame.priority)
         for subscriber in subscribers:
-            if wanted := self._filter_for(subscriber, node_id, messages):
+            wanted = self._filter_for(subscriber, node_id, messages)
+            if wanted:
                 detail = detail_of(LossCause.SUPERSEDED, f"agent {subscriber.agent_id}")
                 record_loss = partial(
                     self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
@@ -643,5 +661,6 @@ class ConflatingSubscribers:
 
 
 def _fits_topic(round_: ConflatedRound) -> bool:
+    """Whether all messages of a round match the name or pattern in its topic, between the kind and the final NUL."""
     pattern = round_.topic[1:-1].decode(errors="replace")
     return all(matches(pattern, one.group) for one in round_.messages)

@@ -1,4 +1,8 @@
-"""``Memberships``: how the agents of this node join and leave groups."""
+"""``Memberships``: how the agents of this node join and leave groups.
+
+A *topic* is the name in bytes under which this node subscribes to a group. A publisher may *retain* its latest messages
+for agents that join later. Throughout this module, ``last`` is how many of those the joining agent wants.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +141,8 @@ class Memberships:
         if is_conflated and queue is not None:
             raise UsageError("queue= and newest=True cannot be combined: a queue group receives every message")
         self._runtime.access.check(subscription_act(queue), checked_group(group), agent.agent_id)
-        if hint := mqtt_hint(group):
+        hint = mqtt_hint(group)
+        if hint:
             logger.warning("%s", hint)
         if queue is not None:
             self._join_queue(agent, group, queue, last)
@@ -191,8 +196,9 @@ class Memberships:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
             # although all confirmations have arrived. A replay may only be long, and reports its own failure.
-            if topic_kind == PATTERN and (reason := self._members.check_patterns()):
-                logger.warning("publish/subscribe group %r: %s", group, reason)
+            pattern_problem = self._members.check_patterns() if topic_kind == PATTERN else ""
+            if pattern_problem:
+                logger.warning("publish/subscribe group %r: %s", group, pattern_problem)
             else:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
@@ -314,9 +320,11 @@ class Memberships:
         return to_notify
 
     def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
-        if not (self._members.leave(agent_id, topic) or self.conflating.leave(agent_id, topic, is_closed=is_closed)):
-            return []
-        return self._release_topic(topic)
+        """Remove an agent from a topic. Returns the peers to notify, which are none unless it was the last member."""
+        was_last = self._members.leave(agent_id, topic)
+        if not was_last:
+            was_last = self.conflating.leave(agent_id, topic, is_closed=is_closed)
+        return self._release_topic(topic) if was_last else []
 
     def _release_topic(self, topic: bytes) -> list[str]:
         self._members.check_patterns()

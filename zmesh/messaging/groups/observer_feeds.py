@@ -90,6 +90,7 @@ def queued_size(frame: ObservedFrame) -> int:
 
 
 def _content_of(data: bytes | LargeFrame) -> tuple[bytes, bytes]:
+    """Return the ``data`` and the ``body`` of an ``ObservedFrame``. Only a large frame has a separate body."""
     return (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
 
 
@@ -105,7 +106,11 @@ def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
 
 
 class ObserverFeed:
-    """Sends published frames to one observer. Drops frames if they are published faster than they can be sent."""
+    """Sends published frames to one observer. Drops frames if they are published faster than they can be sent.
+
+    Small frames are sent at once until ``WINDOW_BYTES`` are unconfirmed. Other frames wait in a queue, which a task
+    sends. After each window, that task waits for the acknowledgement, and for as long as the rate limits require.
+    """
 
     def __init__(
         self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, node_id: str, request: ObserveRequest
@@ -122,6 +127,7 @@ class ObserverFeed:
         # For each group, this holds a frame without data that tells the observer which messages were skipped.
         self._gaps: dict[str, ObservedFrame] = {}
         self._unconfirmed_bytes = 0
+        # The rate limits allow the next window to begin at this time.
         self._next_window_at = 0.0
 
     def matches(self, group: str) -> bool:
@@ -129,7 +135,9 @@ class ObserverFeed:
 
     def offer_retained(self, group: str, records: Iterable[RetainedMessage]) -> None:
         for record in records:
-            data = encode(RetainedRecord(*astuple(replace(record, payload=b""))))
+            # The payload is sent as the frame's body, so that it is not copied.
+            without_payload = replace(record, payload=b"")
+            data = encode(RetainedRecord(*astuple(without_payload)))
             position = self.request.observer, group, self._runtime.incarnation, record.number
             self._retained.append(ObservedFrame(*position, 1, data, record.payload, is_retained=True))
             self._start_sending()
@@ -148,8 +156,10 @@ class ObserverFeed:
 
     def offer(self, frame: ObservedFrame) -> None:
         """Send a frame now, or queue it. This never waits."""
-        if self.sending is None and self._unconfirmed_bytes < WINDOW_BYTES and self._is_inline(frame):
-            if self._admit(frame):
+        is_ready = self.sending is None and self._unconfirmed_bytes < WINDOW_BYTES
+        if is_ready and self._is_inline(frame):
+            is_allowed = self._charge_and_authorize(frame)
+            if is_allowed:
                 self._unicast.send_control(self.node_id, frame)
             return
         for dropped in self._queue.put(frame.group, queued_size(frame), frame):
@@ -180,7 +190,7 @@ class ObserverFeed:
     def _is_inline(self, frame: ObservedFrame) -> bool:
         return len(frame.data) + len(frame.body) <= INLINE_BYTES or self.node_id == self._runtime.node_id
 
-    def _admit(self, frame: ObservedFrame) -> bool:
+    def _charge_and_authorize(self, frame: ObservedFrame) -> bool:
         """Return whether the access policy allows the observer to receive ``frame``.
 
         Even a forbidden frame is counted against the send window and the rate limits.
@@ -218,12 +228,14 @@ class ObserverFeed:
     async def _send(self, frame: ObservedFrame) -> None:
         if not frame.is_retained:
             self._send_gaps([frame.group])
-        if not self._admit(frame):
+        is_allowed = self._charge_and_authorize(frame)
+        if not is_allowed:
             return
         body = frame.body or frame.data
         if self._is_inline(frame):
             self._unicast.send_control(self.node_id, frame)
         elif self._unicast.is_too_large(self.node_id, len(body)):
+            # A frame without content tells the observer that its messages were skipped.
             self._unicast.send_control(self.node_id, replace(frame, data=b"", body=b""))
         else:
             header = replace(frame, body=b"") if frame.body else replace(frame, data=b"")
@@ -252,7 +264,9 @@ class ObserverFeeds:
             self._remove([key])
         elif key not in self.feeds:
             self.feeds[key] = ObserverFeed(self._runtime, self._links, self._unicast, node_id, request)
-            self._remove(self._keys_of(node_id)[:-MAX_OBSERVERS_PER_NODE])
+            oldest_beyond_limit = self._keys_of(node_id)[:-MAX_OBSERVERS_PER_NODE]
+            # This also clears the cache of matching feeds, even if nothing is removed.
+            self._remove(oldest_beyond_limit)
             return self.feeds[key]
         return None
 
@@ -272,7 +286,8 @@ class ObserverFeeds:
 
     async def finish(self, timeout_s: float) -> None:
         """At shutdown, keep sending for up to ``timeout_s``, and then report the unsent messages as skipped."""
-        if tasks := [feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._away]:
+        tasks = [feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._away]
+        if tasks:
             await asyncio.wait(tasks, timeout=timeout_s)
         self._remove(list(self.feeds), reports_gaps=True)
 

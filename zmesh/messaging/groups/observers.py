@@ -62,7 +62,7 @@ class Observer:
         self._newcomers = Newcomers(runtime)
         self._queue: SkippingQueue[tuple[Origin, ObservedFrame] | AgentMessage] = SkippingQueue()
         # These messages must not be skipped (see ``read_mailbox``).
-        self._addressed: asyncio.Queue[AgentMessage] = asyncio.Queue()
+        self._unskippable: asyncio.Queue[AgentMessage] = asyncio.Queue()
         self._missed: dict[tuple[str, str | None], MissedMessages] = {}
         # This maps (node id, incarnation, group) to the next expected message number.
         self._expected: dict[tuple[str, int, str], int] = {}
@@ -105,9 +105,9 @@ class Observer:
         async for message in mailbox:
             is_direct = message.group is None and message.to_agent is not None
             if is_direct or (keeps_durable and message.is_durable):
-                self._addressed.put_nowait(message)
+                self._unskippable.put_nowait(message)
                 self._wakeup.set()
-                await self._addressed.join()
+                await self._unskippable.join()
             else:
                 self._put(message.group or "", len(message.payload) + MESSAGE_BYTES, message)
         self._is_closed = True
@@ -144,15 +144,16 @@ class Observer:
 
         A gap is reported before the next message from the same publisher and group.
         """
-        numbers = count(1)
+        yielded = 0
         while not self._is_closed:
-            if not self._addressed.empty():
-                yield self._addressed.get_nowait()
-                self._addressed.task_done()
+            if not self._unskippable.empty():
+                yield self._unskippable.get_nowait()
+                self._unskippable.task_done()
             elif self._queue:
                 for item in await self._unpack(self._queue.pop()):
                     yield item
-                    if not next(numbers) % MESSAGES_PER_TICK:
+                    yielded += 1
+                    if yielded % MESSAGES_PER_TICK == 0:
                         await asyncio.sleep(0)
             elif self._missed:
                 yield self._missed.pop(next(iter(self._missed)))
@@ -161,6 +162,7 @@ class Observer:
                 await self._wakeup.wait()
 
     async def _unpack(self, item: tuple[Origin, ObservedFrame] | AgentMessage) -> list[AgentMessage | MissedMessages]:
+        """Return the messages of a queued item, preceded by the report of any gap before them."""
         if isinstance(item, AgentMessage):
             return [*self._take_missed(item.sender_node or self._runtime.node_id, item.group), item]
         origin, frame = item
@@ -175,11 +177,14 @@ class Observer:
 
     async def _decode(self, origin: Origin, frame: ObservedFrame) -> Iterable[AgentMessage]:
         if frame.is_retained:
-            record = RetainedMessage(*astuple(replace(decode_retained_record(frame.data), payload=frame.body)))
+            # A retained message has its payload in ``body``, and its other fields in ``data``.
+            wire_record = replace(decode_retained_record(frame.data), payload=frame.body)
+            record = RetainedMessage(*astuple(wire_record))
             await self._wait_until_known(origin, [TopicRecordGroup(record.from_agent, [])])
             if not self._runtime.access.may_publish(origin.node_id, origin.group, record.from_agent):
                 return ()
             return retained_messages(opened_records(self._runtime, origin, [record]), origin)
+
         _, _, after_topic = frame.data.partition(b"\0")
         decoded = decode_topic_frame(after_topic)
         record_groups = decoded.record_groups
@@ -238,12 +243,19 @@ class Observers:
         observer_id = next((key for key, each in self.by_id.items() if each.agent_id == agent_id), None)
         if observer_id is None:
             return []
-        if self.by_id.pop(observer_id).request.groups:
+        observer = self.by_id.pop(observer_id)
+        if observer.request.groups:
+            # A request without groups tells a publisher to stop.
             for node_id in (self._runtime.node_id, *publishers):
                 self._unicast.send_control(node_id, ObserveRequest(observer_id, []))
         self.members.on_missed(agent_id, None)
         self.members.slow_consumers.forget(agent_id)
-        return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
+        unobserved = []
+        for topic in self.members.topics_of(agent_id):
+            was_last = self.members.leave(agent_id, topic)
+            if was_last:
+                unobserved.append(topic)
+        return unobserved
 
     def catch_up(self, node_id: str, earliest: float, ahead_s: float) -> None:
         """Ask a publisher to send each observer the messages since that observer started, but none before ``earliest``.
@@ -268,5 +280,6 @@ class Observers:
             self._unicast.send_control(node_id, ObserveRequest(frame.observer, []))
         elif self.members.is_received_by(observer.agent_id, topic_of(frame.group)):
             if body is not None:
+                # The publisher has sent the frame's large part separately: either its body, or all its data.
                 frame = replace(frame, body=body) if frame.data else replace(frame, data=body)
             observer.receive(node_id, frame)

@@ -1,4 +1,10 @@
-"""``Publisher``: the topics that this node publishes, and the publisher's side of subscriptions."""
+"""``Publisher``: the topics that this node publishes, and the publisher's side of subscriptions.
+
+A *topic* numbers and sends the messages of one group, or the broadcasts if the group is None. Its *name* is in bytes: a
+kind, the group, and a NUL. The kinds ``PATTERN`` (a wildcard) and ``CONFLATED`` (``newest=True``) name only
+subscriptions, which have no ``PublishedTopic``. A subscriber acknowledges messages by sending its POSITION, the next
+number that it expects. A *lagging* subscriber is one that the publisher has stopped waiting for.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +68,8 @@ MAX_GRANTED: Final = 100
 # oldest subscriber. If that node is still alive, it reconnects and subscribes again.
 MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
+# This pattern matches every group.
+ALL_GROUPS: Final = ">"
 # This is a placeholder for the required field ``TopicControl.position``, which normally holds a message number.
 # Wildcard subscriptions need it, because messages are numbered per topic and a wildcard covers many topics.
 NOTHING_PUBLISHED: Final = 1
@@ -102,7 +110,7 @@ class Publisher:
         away: Collection[str],
         record: PublishedRecord,
     ) -> None:
-        """``away`` has the peers that are dead or have left."""
+        """Begin without topics. ``away`` has the peers that are dead or have left."""
         self._away = away
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
@@ -116,7 +124,7 @@ class Publisher:
         self._topics: dict[bytes, PublishedTopic] = {}
         # These are the topics that local agents have published to, by group name. The key None stands for broadcasts.
         self.published: dict[str | None, PublishedTopic] = {}
-        self._tidy_at = SPARE_TOPICS
+        self._evict_at_count = SPARE_TOPICS
         # This many topics had retained messages at the last eviction. They do not count against peers' subscriptions.
         self._retaining = 0
         # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
@@ -124,7 +132,7 @@ class Publisher:
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
         # This holds the first message number for any topic that is not in ``_past``. When ``_past`` overflows and drops
         # a topic, this number is raised above that topic's last message number, so that no number is reused.
-        self._other_past = PastTopic()
+        self._default_past = PastTopic()
         self._patterns = PatternSubscribers()
         # These topics may have unacknowledged messages. Each value is the time at which ``tick`` next checks the topic
         # for overdue acknowledgements.
@@ -140,7 +148,10 @@ class Publisher:
         self._lag_check_at = 0.0
         self._throttles = Throttles(runtime, unicast, self, away)
         positions = PositionRequests(runtime, links)
-        channels = (
+        self._parts = TopicParts(
+            runtime,
+            links,
+            plane.mailboxes,
             self._publish_socket,
             members,
             self._patterns,
@@ -152,8 +163,9 @@ class Publisher:
             positions,
             self.history,
             self._throttles,
+            self._behind,
+            away,
         )
-        self._parts = TopicParts(runtime, links, plane.mailboxes, *channels, self._behind, away)
         self.invitations = Invitations(self._parts, self)
         unicast.register(BusyNotice, self._receive_busy_notice)
         unicast.register(Withdrawal, self._receive_withdrawal)
@@ -178,7 +190,7 @@ class Publisher:
             if group is None:
                 topic = BroadcastTopic(self._parts, self._trees)
             else:
-                topic = PublishedTopic(name, self._parts, self._past.pop(name, self._other_past))
+                topic = PublishedTopic(name, self._parts, self._past.pop(name, self._default_past))
             self._topics[name] = topic
         return topic
 
@@ -189,9 +201,8 @@ class Publisher:
     @property
     def is_sending(self) -> bool:
         """Whether any reachable subscriber has yet to receive a published message."""
-        nodes = [
-            one for one in self._large.busy_nodes() + self.conflating_publisher.busy_nodes() if one not in self._away
-        ]
+        busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
+        nodes = [node_id for node_id in busy if node_id not in self._away]
         nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
         links = [self._links.get(node_id) for node_id in nodes]
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
@@ -212,14 +223,14 @@ class Publisher:
     @property
     def is_crowded(self) -> bool:
         """Whether there are so many topics that ``forget_idle`` should run before another is created."""
-        return len(self._topics) >= self._tidy_at
+        return len(self._topics) >= self._evict_at_count
 
     def forget_idle(self) -> None:
         """Evict idle topics, which would pile up in a program that uses each group name only once."""
         for name, topic in list(self._topics.items()):
             if name != BROADCAST_TOPIC and topic.is_idle:
                 self._forget(topic)
-        self._tidy_at = 2 * len(self._topics) + SPARE_TOPICS
+        self._evict_at_count = 2 * len(self._topics) + SPARE_TOPICS
         self._retaining = sum(1 for topic in self.published.values() if topic.retained)
 
     def _forget(self, topic: PublishedTopic) -> None:
@@ -227,17 +238,19 @@ class Publisher:
         self.published.pop(topic.origin.group, None)
         self._behind.pop(topic, None)
         past = topic.machine.past()
-        if past.next_record > self._other_past.next_record:
+        if past.next_record > self._default_past.next_record:
             self._past[topic.topic] = past
         if len(self._past) > MAX_PAST_TOPICS:
             _, oldest = self._past.popitem(last=False)
-            self._other_past = PastTopic(max(oldest.next_record, self._other_past.next_record))
+            self._default_past = PastTopic(max(oldest.next_record, self._default_past.next_record))
 
     def next_number(self, group: str) -> int:
         """Return the number that the group's next frame will begin with, even if its topic was evicted."""
         name = topic_of(group)
         found = self._topics.get(name)
-        return (self._past.get(name, self._other_past) if found is None else found.machine).next_record
+        if found is not None:
+            return found.machine.next_record
+        return self._past.get(name, self._default_past).next_record
 
     def has_topic(self, group: str) -> bool:
         """Whether the group's topic exists. A local publication or a peer's subscription creates the topic."""
@@ -256,7 +269,8 @@ class Publisher:
             for message in topic.retained_for(agent_id, last):
                 page.append(message)
                 size += len(message.payload) + len(message.key) + RECORD_BYTES
-            if page and (size >= PAGE_BYTES or topic is topics[-1]) and not mailbox.closed:
+            is_page_complete = size >= PAGE_BYTES or topic is topics[-1]
+            if page and is_page_complete and not mailbox.closed:
                 mailbox.deliver(Batch(iter(page), len(page), NoCredit(), None, size // len(page), None))
                 page = []
                 size = 0
@@ -295,7 +309,8 @@ class Publisher:
         except UnicodeDecodeError:
             self.refuse_subscription()
             return False
-        if topic not in (topic_of(group), conflated_topic_of(group or "")) or (group is not None and name_error(group)):
+        is_well_formed = topic in (topic_of(group), conflated_topic_of(group or ""))
+        if not is_well_formed or (group is not None and name_error(group)):
             self.refuse_subscription()
             return False
         if not self._may_subscribe(node_id, group):
@@ -303,26 +318,36 @@ class Publisher:
         if group is not None:
             self._record_granted(node_id, group)
             self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
-        if topic[0] in (PATTERN, CONFLATED):
-            if self._subscribe_pattern(node_id, topic):
-                self._confirm_pattern(node_id, topic)
-        elif topic not in self._topics and not self._has_room():
+
+        if topic[0] not in (PATTERN, CONFLATED):
+            return self._subscribe_topic(node_id, topic, group)
+        was_added = self._subscribe_pattern(node_id, topic)
+        if was_added:
+            self._confirm_pattern(node_id, topic)
+        return True
+
+    def _subscribe_topic(self, node_id: str, name: bytes, group: str | None) -> bool:
+        """Add and confirm a subscription to one group, or to broadcasts. Returns False if there are too many topics."""
+        has_room = name in self._topics or self._make_room()
+        if not has_room:
             self._refuse_at_limit(node_id, f"{MAX_TOPICS_FOR_PEERS:,} topics")
             return False
-        else:
-            subscribed = self.topic(group)
-            if group is not None and node_id in self._patterns.matching(group):
-                # Tell the topic that the peer also subscribes through a wildcard pattern. A topic that was evicted and
-                # recreated no longer knows this.
-                subscribed.enlist(node_id)
-            subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
-            if topic == BROADCAST_TOPIC:
-                self.announcement.stop_waiting(node_id)
+        topic = self.topic(group)
+        if group is not None and node_id in self._patterns.matching(group):
+            # Tell the topic that the peer also subscribes through a wildcard pattern. A topic that was evicted and
+            # recreated no longer knows this.
+            topic.enlist(node_id)
+        topic.notify_subscribers(topic.machine.subscribe(self._runtime.clock(), node_id))
+        if name == BROADCAST_TOPIC:
+            self.announcement.stop_waiting(node_id)
         return True
 
     def _record_granted(self, node_id: str, group: str) -> None:
         groups = self._granted.setdefault(node_id, {})
-        groups[group if group in groups or len(groups) < MAX_GRANTED else ">"] = None
+        if group in groups or len(groups) < MAX_GRANTED:
+            groups[group] = None
+        else:
+            groups[ALL_GROUPS] = None
         if len(self._granted) > MAX_GRANTED_NODES:
             self.disconnect(next(iter(self._granted)))
 
@@ -333,7 +358,8 @@ class Publisher:
         should not be recorded as refused.
         """
         access = self._runtime.access
-        if (policy := access.enforced) is None:
+        policy = access.enforced
+        if policy is None:
             return []
         return [
             node_id
@@ -363,7 +389,8 @@ class Publisher:
                 del groups[group]
                 changed[node_id] = None
         for node_id, group in self._end_forbidden():
-            changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
+            changed[node_id] = None
+            self._forbidden.setdefault(node_id, {})[group] = None
         for node_id in changed | dict.fromkeys(self._granted_too_much()):
             self.disconnect(node_id)
         if changed or self._runtime.access.enforced is not self._policy:
@@ -412,7 +439,8 @@ class Publisher:
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
             return None
-        if (node_id := self.conflating_publisher.waits_for(group_of(topic) or "", number)) is not None:
+        node_id = self.conflating_publisher.waits_for(group_of(topic) or "", number)
+        if node_id is not None:
             return report_with(
                 MessageState.QUEUED, f"this is the newest message, and is waiting for node {node_id} to fetch it"
             )
@@ -420,7 +448,8 @@ class Publisher:
             return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
         return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
 
-    def _has_room(self) -> bool:
+    def _make_room(self) -> bool:
+        """Evict idle topics if the limit is reached. Returns whether a peer's subscription may create a topic now."""
         if len(self._topics) - self._retaining >= MAX_TOPICS_FOR_PEERS:
             self.forget_idle()
         return len(self._topics) - self._retaining < MAX_TOPICS_FOR_PEERS
@@ -477,17 +506,19 @@ class Publisher:
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
         """Add a node's wildcard or ``newest=True`` subscription. Returns False if there are too many subscriptions."""
         pattern = group_of(name) or ""
-        is_conflated = name[0] == CONFLATED
-        if is_conflated and not self.conflating_publisher.subscribe(node_id, name):
-            self._refuse_at_limit(node_id, f"{MAX_SUBSCRIPTIONS:,} subscriptions with newest=True")
+        if name[0] == CONFLATED:
+            was_added = self.conflating_publisher.subscribe(node_id, name)
+            if not was_added:
+                self._refuse_at_limit(node_id, f"{MAX_SUBSCRIPTIONS:,} subscriptions with newest=True")
+            return was_added
+
+        was_added = self._patterns.add(node_id, pattern)
+        if not was_added:
+            self.refuse_subscription()  # The subscriber reports this limit itself.
             return False
-        if not is_conflated:
-            if not self._patterns.add(node_id, pattern):
-                self.refuse_subscription()  # The subscriber reports this limit itself.
-                return False
-            for topic in self._topics.values():
-                if topic.machine.was_published_to and topic.matches(pattern):
-                    topic.enlist(node_id)
+        for topic in self._topics.values():
+            if topic.machine.was_published_to and topic.matches(pattern):
+                topic.enlist(node_id)
         return True
 
     def _confirm_pattern(self, node_id: str, topic: bytes) -> None:
@@ -532,7 +563,7 @@ class Publisher:
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
-        is_allowed = runtime.access.policy is None and self._may_subscribe(node_id, ">")
+        is_allowed = runtime.access.policy is None and self._may_subscribe(node_id, ALL_GROUPS)
         for control in controls:
             topic = topics.get(control.topic) if is_allowed and control.kind is POSITION else None
             if topic is not None and control.incarnation == runtime.incarnation:
@@ -596,27 +627,38 @@ class Publisher:
                 self._topics[name].machine.keep_waiting(now, node_id)
         for topic in [topic for topic, at in self._behind.items() if at <= now]:
             topic.notify_subscribers(topic.machine.handle_timeout(now))
-            if (due := topic.machine.next_deadline()) is None:
+            due = topic.machine.next_deadline()
+            if due is None:
                 del self._behind[topic]
             else:
                 # Check again within the acknowledgement timeout, ``TAIL_WAIT.first_s``. A message that is published
                 # from now on could time out before ``due``, and publishing does not schedule a check.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
+
         is_refusing = "subscriptions" in self._runtime.incidents.sources(IncidentKind.TOO_MANY_GROUPS)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S
             self._check_lagging()
             self._check_retained()
-            if is_refusing and self._has_room() and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
-                self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="subscriptions")
+            if is_refusing:
+                self._check_subscription_limits()
         has_fault = is_refusing or self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+
         was_full = self.history.is_full
         history_due = self.history.tick(now)
-        for topic in self._topics.values() if was_full and not self.history.is_full else ():
-            topic.update_room()
+        if was_full and not self.history.is_full:
+            for topic in self._topics.values():
+                topic.update_room()
+
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
         faults_due = self._lag_check_at if has_fault else inf
         return min(min(self._behind.values(), default=inf), history_due, throttles_due, faults_due)
+
+    def _check_subscription_limits(self) -> None:
+        """End the incident about refused subscriptions once there is room for both kinds again."""
+        has_room_for_topic = self._make_room()
+        if has_room_for_topic and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
+            self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="subscriptions")
 
     def _check_retained(self) -> None:
         """Report an incident if the number of topics with retained messages is close to the limit.

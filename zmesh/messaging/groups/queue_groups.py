@@ -73,13 +73,15 @@ class Queues:
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
         # If the caller is a message handler, this is the mailbox of its agent.
-        mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
+        handler_mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
-            if mailbox is not None and self.deferred.must_defer(mailbox, message):
-                await self.deferred.defer(mailbox, message)
+            # A member's handler must not wait for room in its own queue group.
+            if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
+                await self.deferred.defer(handler_mailbox, message)
                 queued.append(message)
                 continue
+
             # The message must not overtake deferred ones. Wait for those, or join them if no member is reachable.
             if self.deferred.are_ahead_of(message):
                 await self.deferred.wait_behind(message)
@@ -87,9 +89,10 @@ class Queues:
                 self.deferred.hold(message)
                 queued.append(message)
                 continue
+
             # The handler of a queue group member takes a slot even beyond the limit. Waiting could deadlock, because
             # the messages in that member's own mailbox may occupy all slots.
-            if self.sender.has_free_slot or (mailbox is not None and self.deferred.queues_of(mailbox)):
+            if self.sender.has_free_slot or (handler_mailbox is not None and self.deferred.queues_of(handler_mailbox)):
                 self.sender.take_slot()
             else:
                 await self.sender.wait_for_slot()
@@ -98,11 +101,14 @@ class Queues:
             except BaseException:
                 self.sender.end(message)
                 raise
+
             if is_sent:
                 queued.append(message)
                 is_plain = not (key or trace) and options.priority is MessagePriority.NORMAL
-                if is_plain and self.of(group) == [queue] and not self.deferred.are_ahead_of(message):
-                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``.
+                is_plain_to_only_queue = is_plain and self.of(group) == [queue]
+                if is_plain_to_only_queue and not self.deferred.are_ahead_of(message):
+                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``. It copies this *model*,
+                    # whose envelope has an empty key and no payload.
                     self.sender.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
                 # Members were tried, but none could be reached. Keep the message in case one returns.

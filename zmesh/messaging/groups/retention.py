@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Final, Generic, TypeVar
+from operator import attrgetter
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
 
@@ -56,6 +57,12 @@ class Retention(Struct, frozen=True, kw_only=True):
         return RetainedStore(self.last, self.limit_bytes, self.max_keys)
 
 
+class _RetentionRule(NamedTuple, Generic[T]):
+    # Later rules have higher numbers.
+    number: int
+    value: T | None
+
+
 class RetentionRules(Generic[T]):
     """Maps group names and wildcard patterns to retention settings. If several rules match a group, the newest wins.
 
@@ -64,8 +71,8 @@ class RetentionRules(Generic[T]):
     """
 
     def __init__(self) -> None:
-        # This maps each group name or pattern to (sequence number, retention). Later rules have higher numbers.
-        self._declared: dict[str, tuple[int, T | None]] = {}
+        # The keys are group names and patterns.
+        self._declared: dict[str, _RetentionRule[T]] = {}
         self._index: WildcardIndex[str] = WildcardIndex()
         self._order = count()
 
@@ -74,26 +81,30 @@ class RetentionRules(Generic[T]):
 
     def of(self, group: str) -> T | None:
         """Return the value of the most recently declared rule that matches the group, or None."""
-        by_number = dict(self._declared[each] for each in self._index.match(group)) if self._declared else {}
-        return by_number[max(by_number)] if by_number else None
+        if not self._declared:
+            return None
+        rules = [self._declared[name] for name in self._index.match(group)]
+        return max(rules, key=attrgetter("number")).value if rules else None
 
     def declare(self, group: str, value: T | None) -> None:
         """Set the rule for a group name or pattern. Remove any earlier rules that can no longer apply."""
+        # A rule that turns retention off is stored only if an earlier rule would otherwise turn it on.
         if is_pattern(group):
-            for each in [each for each in self._declared if covers(group, each)]:
-                self._forget(each)
-            is_needed = value is not None or any(
-                earlier is not None and overlaps(group, each) for each, (_, earlier) in self._declared.items()
-            )
+            covered = [name for name in self._declared if covers(group, name)]
+            for name in covered:
+                self._forget(name)
+            retaining = (name for name, rule in self._declared.items() if rule.value is not None)
+            is_needed = value is not None or any(overlaps(group, name) for name in retaining)
         else:
             self._forget(group)
             is_needed = value is not None or self.of(group) is not None
         if is_needed:
-            self._declared[group] = next(self._order), value
+            self._declared[group] = _RetentionRule(next(self._order), value)
             self._index.add(group, group)
 
     def _forget(self, group: str) -> None:
-        if self._declared.pop(group, None) is not None:
+        if group in self._declared:
+            del self._declared[group]
             self._index.discard(group, group)
 
 

@@ -42,7 +42,8 @@ class UnicastChannel:
     """Sends messages to individual nodes, including this node. Passes each incoming message to its type's handler.
 
     Each message has a small *header*, and may have a large payload, its *body*. To avoid a copy, the body is sent as a
-    separate record, directly before the header.
+    separate record, directly before the header. A record's route names no agents, and its message type says whether it
+    is a ``HEADER`` or a ``BODY``.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
@@ -165,12 +166,16 @@ class LargeMessages:
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
-        is_behind = priority < HIGH and (node_id, topic) in self._in_flight
-        can_wait = node_id in self._unicast.taking_repairs and not self._unicast.is_too_large(node_id, len(data))
-        if (fits and not is_behind) or not can_wait or node_id in self._away:
-            link.add_repair(data)
+        would_overtake = priority < HIGH and (node_id, topic) in self._in_flight
+        should_wait = not fits or would_overtake
+        takes_body = node_id in self._unicast.taking_repairs and not self._unicast.is_too_large(node_id, len(data))
+        can_wait = takes_body and node_id not in self._away
+        if should_wait and can_wait:
+            frame_id = data[: len(topic) + HEADER_BYTES]
+            # An empty head tells the receiver that the body is the whole frame.
+            self._start(node_id, topic, frame_id, LargeFrame(0, priority, head=b"", body=data))
         else:
-            self._start(node_id, topic, data[: len(topic) + HEADER_BYTES], LargeFrame(0, priority, b"", data))
+            link.add_repair(data)
 
     def _start(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
         """Send a frame in the background, unless it is a duplicate or too many bytes are in flight."""

@@ -27,7 +27,7 @@ class PublisherAnnouncement:
     """
 
     def __init__(self, announce: Callable[[], None], hears_broadcasts: Callable[[str], bool]) -> None:
-        """``hears_broadcasts(node_id)`` says whether a node has subscribed to this node's broadcasts."""
+        """Begin unannounced. ``hears_broadcasts(node_id)`` says whether a node subscribes to this one's broadcasts."""
         # The first publication, and each broadcast in a small mesh, waits for these nodes.
         self.awaited: dict[str, None] = {}
         # These older nodes joined while this node was publishing unannounced, so they could not subscribe in time.
@@ -36,7 +36,7 @@ class PublisherAnnouncement:
         self._announce = announce
         self._hears_broadcasts = hears_broadcasts
         # This maps each live peer to whether it accepts invitations.
-        self._peers: dict[str, bool] = {}
+        self._accepts_invitations: dict[str, bool] = {}
         self._declined: dict[str, None] = {}
         self._answered = asyncio.Event()
         self._is_wide = False
@@ -47,7 +47,8 @@ class PublisherAnnouncement:
         """Make this node a publisher, and announce that if any node depends on the announcement."""
         if not self._is_publisher:
             self._is_publisher = True
-            if not self._is_wide or not all(self._peers.values()):
+            can_invite_all = self._is_wide and all(self._accepts_invitations.values())
+            if not can_invite_all:
                 self._announce_once()
 
     def _announce_once(self) -> None:
@@ -60,20 +61,22 @@ class PublisherAnnouncement:
         if not is_wide:
             self._declined.clear()
             self._announce_once()
-        for node_id in self._peers:
+        for node_id in self._accepts_invitations:
             self._update(node_id)
 
     def add_peer(self, now: float, record: NodeRecord) -> None:
         """Add a node that has joined the mesh, restarted or returned."""
-        self._peers[record.node_id] = record.is_revision_7
+        self._accepts_invitations[record.node_id] = record.is_revision_7
         if not record.is_revision_7:
-            if self._is_publisher and (not self._is_announced or self.late):
+            # While other late nodes have yet to answer, the announcement may not have reached this node either.
+            may_be_unaware = not self._is_announced or self.late
+            if self._is_publisher and may_be_unaware:
                 self.late[record.node_id] = now
             self._announce_once()
         self._update(record.node_id)
 
     def peer_away(self, node_id: str) -> None:
-        self._peers.pop(node_id, None)
+        self._accepts_invitations.pop(node_id, None)
         self.stop_waiting(node_id)
 
     def forget_peer(self, node_id: str) -> None:
@@ -91,7 +94,9 @@ class PublisherAnnouncement:
     def _update(self, node_id: str) -> None:
         """Add a node to ``awaited`` if it still has to answer the announcement, and otherwise remove it."""
         # Every live peer must answer, except that in a wide mesh, peers that accept invitations need not.
-        must_answer = node_id in self._peers and not (self._is_wide and self._peers[node_id])
+        must_answer = node_id in self._accepts_invitations and not (
+            self._is_wide and self._accepts_invitations[node_id]
+        )
         if must_answer and node_id not in self._declined and not self._hears_broadcasts(node_id):
             self.awaited[node_id] = None
         else:

@@ -101,19 +101,22 @@ class CatchUp:
         """Tell a publisher when each late subscription began, and wait for its replies."""
         # Each entry is (topic, start of the subscription in microseconds on the publisher's clock).
         entries: list[tuple[bytes, int]] = []
-        if has_observers or self._late(peer):
+        if has_observers or self._late_subscriptions(peer):
             ahead_s = await self._read_clock(peer)
             earliest = self._disconnected_at.get((peer.node_id, peer.incarnation), -inf)
             # The oldest subscription goes first, because the first start that arrives for a group counts.
-            entries = [(topic, int((max(at, earliest) + ahead_s) * 1e6)) for topic, at in self._late(peer)]
+            for topic, joined_at in self._late_subscriptions(peer):
+                start_s = max(joined_at, earliest) + ahead_s
+                entries.append((topic, int(start_s * 1e6)))
             if has_observers:
                 self._observers.catch_up(peer.node_id, earliest, ahead_s)
+
         # A request holds a limited number of entries. The last request ends the catch-up, so it is sent even if empty.
         parts = [entries[at : at + MAX_CATCH_UP_ENTRIES] for at in range(0, len(entries), MAX_CATCH_UP_ENTRIES)]
         last = parts.pop() if parts else []
         await asyncio.gather(*(self._ask(peer, part) for part in parts), self._ask(peer, last, is_last=True))
 
-    def _late(self, peer: PeerSubscription) -> list[tuple[bytes, float]]:
+    def _late_subscriptions(self, peer: PeerSubscription) -> list[tuple[bytes, float]]:
         """Return (topic, time of joining) for each subscription that the peer has not confirmed."""
         feeds = peer.feeds
         return [(topic, at) for topic, at in self.joined_at.items() if topic in feeds and not feeds[topic].is_confirmed]
@@ -129,6 +132,7 @@ class CatchUp:
     async def _ask(
         self, peer: PeerSubscription, entries: Sequence[tuple[bytes, int]], *, is_last: bool = False
     ) -> CatchUpReply:
+        """Send a request, and return its reply. Every reply has the publisher's time, even without ``entries``."""
         ticket = next(self._tickets)
         reply: asyncio.Future[CatchUpReply] = self._runtime.loop.create_future()
         self._replies[peer.node_id, ticket] = reply

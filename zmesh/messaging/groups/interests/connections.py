@@ -4,6 +4,8 @@ Each node has a membership *record*, which all other members see. Its ``subscrip
 wants, and its ``publications`` list groups for which subscribers should connect on their own. A *wide* mesh (more than
 32 members) is too large for everyone to connect to everyone. There, a publisher sends an *invitation* to each node
 whose subscriptions match a group that it publishes to, and that node then connects.
+
+``NodeRecord.is_revision_7`` is true for a node of version 0.7 or later. All other nodes are called *older* here.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ TIDY_INTERVAL_S: Final = 30.0
 
 
 def max_unicast_bytes_of(runtime: NodeRuntime, record: NodeRecord) -> int:
+    """Return the largest published message that a peer accepts over its link. An old version has the limit 0."""
     return runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
 
 
@@ -119,7 +122,8 @@ class PublisherConnections:
             self._catch_up.joined_at.setdefault(topic, self._runtime.clock())
             for node_id, peer in self._subscriptions.peers.items():
                 feed = peer.feeds.get(topic)
-                if feed is not None and not feed.is_confirmed and self.peers[node_id].record.is_revision_7:
+                is_unconfirmed = feed is not None and not feed.is_confirmed
+                if is_unconfirmed and self.peers[node_id].record.is_revision_7:
                     self._catch_up.start(peer)
 
     def left(self, topic: bytes) -> None:
@@ -144,7 +148,9 @@ class PublisherConnections:
         # Connections are closed one interval after their entry has left the record. A publisher that still saw the
         # entry would invite this node again.
         self._withdraw_from_unused()
-        if self._listing.shrink(group_of(topic) or "" for topic in self._subscriptions.joined_topics()):
+        joined = (group_of(topic) or "" for topic in self._subscriptions.joined_topics())
+        must_tidy_again = self._listing.shrink(joined)
+        if must_tidy_again:
             self._tidy_later()
 
     def _withdraw_from_unused(self) -> None:
@@ -165,10 +171,13 @@ class PublisherConnections:
         group that was a reason to connect. It also stays if the peer is older than version 0.7, is dead or has left.
         """
         record = self.peers[peer.node_id].record
+        if not record.is_revision_7 or peer.is_away:
+            return False
+        if self._subscriptions.has_received(peer):
+            return False
         invitation = self._invitations.get(peer.node_id)
         reasons = record.publications if invitation is None else (invitation.group, *record.publications)
-        is_used = self._subscriptions.has_received(peer)
-        return record.is_revision_7 and not (is_used or peer.is_away or any(map(self._listing.overlaps, reasons)))
+        return not any(map(self._listing.overlaps, reasons))
 
     # -- peers ---------------------------------------------------------------------------------------------------------
 
@@ -277,6 +286,7 @@ class PublisherConnections:
             supports_conflation=max_unicast_bytes_of(self._runtime, record) > 0,
             supports_observers=record.supports_observers,
         )
+        # The peer may already have published messages that existing subscriptions or observers must get.
         is_late = self._catch_up.joined_at or self._observers.members.is_in_groups or self._is_invited_by(record)
         if is_new and is_late and record.is_revision_7:
             self._catch_up.start(self._subscriptions.peers[record.node_id], is_new=True)

@@ -111,7 +111,8 @@ class FrameHistory:
             # The segment has filled faster than a subscription spreads. List all groups of the history, and keep their
             # frames until the latest of those entries has reached all members.
             groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
-            self._keep_until = max(map(self.publications.add, groups)) + self.spread_s
+            listing_times = [self.publications.add(group) for group in groups]
+            self._keep_until = max(listing_times) + self.spread_s
         if self._keep_until is None or now >= self._keep_until:
             self._rotate(now)
         else:
@@ -124,7 +125,7 @@ class FrameHistory:
             self._rotate(now)
         if not self._unmarked:
             return self._rotate_at
-        self._mark(MARKS_PER_TICK)
+        self._mark_dropped_frames(MARKS_PER_TICK)
         return now + TICK_S
 
     @property
@@ -136,22 +137,22 @@ class FrameHistory:
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
         self._unmarked += self._older.frames + self._newer.frames
-        self._mark()
+        self._mark_dropped_frames()
         self._older = _Segment()
         self._newer = _Segment()
 
     def _rotate(self, now: float) -> None:
-        self._mark()
+        self._mark_dropped_frames()
         self._unmarked = self._older.frames
         if len(self._unmarked) <= MARKS_PER_TICK:
-            self._mark()
+            self._mark_dropped_frames()
         self._older = self._newer
         self._newer = _Segment()
         self._newer_bytes = 0
         self._newer_since = now
         self._keep_until = None
 
-    def _mark(self, limit: int | None = None) -> None:
+    def _mark_dropped_frames(self, limit: int | None = None) -> None:
         """Replace the oldest dropped frames by marks, or all of them if there is no ``limit``."""
         if not self._unmarked:
             return
@@ -159,8 +160,10 @@ class FrameHistory:
         del self._unmarked[:limit]
         # Each new mark frees an old one. A list of all the new marks would trigger garbage collections.
         self._marks.extend(map(_mark_of, frames))
-        last = dict(zip(map(_group_of, frames), frames, strict=True))
-        self._last_marks.update(zip(last, map(_mark_of, last.values()), strict=True))
+        # Later frames overwrite earlier ones. ``map`` and ``zip`` avoid running Python code for each frame.
+        last_frame_by_group = dict(zip(map(_group_of, frames), frames, strict=True))
+        last_marks = map(_mark_of, last_frame_by_group.values())
+        self._last_marks.update(zip(last_frame_by_group, last_marks, strict=True))
         if len(self._last_marks) > MAX_MARKED_GROUPS:
             newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
             self._last_marks = {group: (at, first, group) for at, first, group in newest}
@@ -172,7 +175,7 @@ class FrameHistory:
 
     def groups(self, pattern: str) -> list[str]:
         """Return the matching groups that have frames or marks."""
-        self._mark()
+        self._mark_dropped_frames()
         tables = (self._last_marks, self._older.by_group(), self._newer.by_group())
         return list(dict.fromkeys(group for groups in tables for group in matching(pattern, groups)))
 
@@ -187,10 +190,12 @@ class FrameHistory:
         ``frames`` are those that the history still has. If more than ``MAX_MARKS`` frames were dropped since ``at``,
         ``first`` is too high, but is still the number of a dropped message.
         """
-        self._mark()
+        self._mark_dropped_frames()
         frames = self.frames_since(group, at)
         dropped_at, last_dropped, _ = self._last_marks.get(group, (-inf, 0, group))
         if dropped_at < at:
-            return frames[0].first if frames else None, frames
+            # Nothing that was published since then has been dropped.
+            first_kept = frames[0].first if frames else None
+            return first_kept, frames
         dropped = (first for marked_at, first, its_group in self._marks if marked_at >= at and its_group == group)
         return next(dropped, last_dropped), frames

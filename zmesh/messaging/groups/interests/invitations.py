@@ -4,13 +4,16 @@ In a *wide* mesh (more than 32 members), nodes do not connect to every publisher
 its membership record, and a publisher with a matching group sends it an *invitation* to connect. The node answers with
 a ``CatchUpRequest``, which says when its subscriptions began. The publisher then supplies the messages since that time
 from its history of recent frames (``history.py``).
+
+A subscription's ``name`` is its topic in bytes. The first byte says whether it is for a group, for a wildcard
+(``PATTERN``), or has ``newest=True`` (``CONFLATED``). An *observer* watches groups without slowing their publishers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import WildcardIndex
@@ -40,6 +43,12 @@ class PublishedTopics(Protocol):
     def subscribed(self, node_id: str, topic: bytes) -> bool: ...
 
 
+class _OpenInvitation(NamedTuple):
+    sent_at: float
+    # These topics count the invited node as a subscriber, and wait for it.
+    topics: dict[PublishedTopic, None]
+
+
 class Invitations:
     """Invites each node whose record matches a group that this node has published to.
 
@@ -57,8 +66,8 @@ class Invitations:
         self._topics = topics
         self._subscriptions: dict[str, tuple[str, ...]] = {}
         self._index: WildcardIndex[str] = WildcardIndex()
-        # This maps each node that has yet to answer to the time of its invitation, and the topics that wait for it.
-        self._invited: dict[str, tuple[float, dict[PublishedTopic, None]]] = {}
+        # These nodes have yet to answer their invitations.
+        self._invited: dict[str, _OpenInvitation] = {}
         self._connected: dict[str, None] = {}
         # In a small mesh, all nodes connect to every publisher without an invitation.
         self._is_wide = False
@@ -73,7 +82,8 @@ class Invitations:
 
     def has_unanswered(self, since: float) -> bool:
         """Whether a live node has yet to answer an invitation that was sent after ``since``."""
-        return any(at > since and node_id not in self._parts.away for node_id, (at, _) in self._invited.items())
+        away = self._parts.away
+        return any(invitation.sent_at > since and node_id not in away for node_id, invitation in self._invited.items())
 
     # -- inviting ------------------------------------------------------------------------------------------------------
 
@@ -102,11 +112,13 @@ class Invitations:
             return
         now = self._runtime.clock()
         for node_id in self._index.match(group):
-            if node_id not in self._connected and self._invite(node_id, group):
-                invited_at, topics = self._invited[node_id]
-                if now < invited_at + CONNECT_LIMIT_S:
-                    topic.machine.invite(now, node_id)
-                    topics[topic] = None
+            if node_id in self._connected:
+                continue
+            is_invited = self._invite(node_id, group)
+            # The topic does not wait for a node that has left its invitation unanswered for long.
+            if is_invited and now < self._invited[node_id].sent_at + CONNECT_LIMIT_S:
+                topic.machine.invite(now, node_id)
+                self._invited[node_id].topics[topic] = None
 
     def set_wide(self, is_wide: bool) -> None:
         self._is_wide = is_wide
@@ -128,9 +140,14 @@ class Invitations:
             self.reset(node_id)
 
     def _invite_if_matching(self, node_id: str) -> None:
-        if self._is_wide and node_id not in self._connected and node_id not in self._invited:
-            for pattern in self._subscriptions.get(node_id, ()):
-                if any(self._invite(node_id, group) for group in self._groups(pattern)):
+        """Invite a node for the first published group that it subscribes to and may receive."""
+        is_in_contact = node_id in self._connected or node_id in self._invited
+        if not self._is_wide or is_in_contact:
+            return
+        for pattern in self._subscriptions.get(node_id, ()):
+            for group in self._groups(pattern):
+                is_invited = self._invite(node_id, group)
+                if is_invited:
                     return
 
     def _groups(self, pattern: str) -> list[str]:
@@ -142,14 +159,16 @@ class Invitations:
         if self._is_closed or node_id in self._parts.away or not may_observe(self._runtime, node_id, group):
             return False
         if node_id not in self._invited:
-            self._invited[node_id] = self._runtime.clock(), {}
+            self._invited[node_id] = _OpenInvitation(self._runtime.clock(), topics={})
             self._parts.unicast.send_control(node_id, PublisherInvitation(self._runtime.incarnation, group))
         return True
 
     def _end_invitation(self, node_id: str) -> None:
         """Stop waiting for an invited node on the topics to which it has not subscribed."""
-        _, topics = self._invited.pop(node_id, (0.0, {}))
-        for topic in topics:
+        invitation = self._invited.pop(node_id, None)
+        if invitation is None:
+            return
+        for topic in invitation.topics:
             topic.machine.end_invitation(node_id)
             topic.update_room()
 
@@ -162,11 +181,13 @@ class Invitations:
             return
         starts: list[TopicStart] = []
         for name, since_us in request.subscriptions:
-            if self._topics.subscribed(node_id, name):
+            is_accepted = self._topics.subscribed(node_id, name)
+            if is_accepted:
                 starts += self._catch_up(node_id, name, since_us / 1e6)
         if request.is_last:
             self._connected[node_id] = None
             self._end_invitation(node_id)
+
         incarnation = self._runtime.incarnation
         send = self._parts.unicast.send_control
         while len(starts) > MAX_CATCH_UP_ENTRIES:
@@ -192,16 +213,17 @@ class Invitations:
 
     def _catch_up(self, node_id: str, name: bytes, since: float) -> list[TopicStart]:
         """Move the start of a node's subscription back to ``since``. Returns the groups that have messages for it."""
+        topic_kind = name[0]
         starts: list[TopicStart] = []
         for group in self._groups(group_of(name) or ""):
             first, frames = self._parts.history.since(group, since)
             if first is None:
                 continue
-            if name[0] == CONFLATED:
+            if topic_kind == CONFLATED:
                 self._parts.conflating_publisher.offer_earlier(node_id, name, group, first, frames)
                 continue
             topic = self._topics.topic(group)
-            if name[0] == PATTERN:
+            if topic_kind == PATTERN:
                 topic.enlist(node_id)
             first, oldest = topic.rewind(node_id, since, first, frames)
             starts.append(TopicStart(group, first, oldest, topic.machine.next_record))
@@ -217,13 +239,17 @@ class Invitations:
         if request.since_us is not None:
             groups = [group for pattern in request.groups for group in self._parts.history.groups(pattern)]
             earlier = {group: self._parts.history.since(group, request.since_us / 1e6) for group in groups}
+
+        # ``request.last`` is the number of retained messages that the observer wants.
         retaining = self._topics.published if request.last else {}
         for group, topic in retaining.items():
             if group is not None and topic.retained is not None and feed.matches(group):
                 _, frames = earlier.get(group, (None, []))
                 # Leave out the retained messages that the observer will get in those frames anyway.
                 end = frames[0].first if frames else inf
-                feed.offer_retained(group, [r for r in topic.retained.last_records(request.last) if r.number < end])
+                records = topic.retained.last_records(request.last)
+                feed.offer_retained(group, [record for record in records if record.number < end])
+
         for group, (first, frames) in earlier.items():
             if first is not None:
                 feed.offer_earlier(group, first, frames, self._topics.topic(group).machine.next_record)

@@ -67,27 +67,36 @@ class NewQueues:
         if key not in self._served:
             # If the previous local member left only a moment ago, a publisher may still list that member. A
             # confirmation then counts only if it is based on the current record.
-            is_rejoined = key in self._left_at and clock() < self._left_at.pop(key) + self.spread_s
+            left_at = self._left_at.pop(key, None)
+            is_rejoined = left_at is not None and clock() < left_at + self.spread_s
             version = self._queues.record_version(self._runtime.node_id) if is_rejoined else 0
             self._served[key] = _ServedQueue(clock(), version)
         queue = self._served[key]
         queue.members.add(agent_id)
-        publishers = self._connections.live_publishers
-        if is_wide or any(not record.is_revision_7 for record in publishers()):
+
+        can_ask_all = not is_wide and all(record.is_revision_7 for record in self._connections.live_publishers())
+        if not can_ask_all:
             await asyncio.sleep(queue.since + self.spread_s - clock())
             return []
-        # ``missing`` has the publishers that have not confirmed. The first pass of the loop only computes this list.
-        missing: list[str] = []
-        while clock() < queue.since + timeout_s:
+
+        deadline = queue.since + timeout_s
+        if clock() >= deadline:
+            # The wait that this member shares with the first one is already over.
+            return []
+        missing = self._unconfirmed_publishers(queue)
+        while missing and clock() < deadline:
             for node_id in missing:
                 self._unicast.send_control(node_id, QueueQuery(*key, self._runtime.incarnation))
-            if missing:
-                await asyncio.sleep(QUERY_INTERVAL_S)
-            asked = (record.node_id for record in publishers() if record.is_revision_7 and queue.members)
-            missing = [node_id for node_id in asked if node_id not in queue.confirmed_by]
-            if not missing:
-                break
+            await asyncio.sleep(QUERY_INTERVAL_S)
+            missing = self._unconfirmed_publishers(queue)
         return missing
+
+    def _unconfirmed_publishers(self, queue: _ServedQueue) -> list[str]:
+        """Return the publishers that have yet to confirm a queue group. None need to once its members have left."""
+        if not queue.members:
+            return []
+        publishers = (record.node_id for record in self._connections.live_publishers() if record.is_revision_7)
+        return [node_id for node_id in publishers if node_id not in queue.confirmed_by]
 
     def left(self, agent_id: int, key: Key) -> None:
         """Note that a local agent has left a queue group."""
@@ -109,6 +118,8 @@ class NewQueues:
 
     def _receive_confirmation(self, node_id: str, confirmation: QueueConfirmation, _body: bytes | None) -> None:
         queue = self._served.get((confirmation.group, confirmation.queue))
-        now = self._runtime.clock()
-        if queue is not None and (confirmation.version >= queue.min_version or now >= queue.since + self.spread_s):
+        if queue is None:
+            return
+        has_record_spread = self._runtime.clock() >= queue.since + self.spread_s
+        if confirmation.version >= queue.min_version or has_record_spread:
             queue.confirmed_by.add(node_id)

@@ -1,4 +1,9 @@
-"""``DeferredMessages``: messages to queue groups that wait on their publisher's node."""
+"""``DeferredMessages``: messages to queue groups that wait on their publisher's node.
+
+A queue group is identified by the pair (group or pattern, queue name). A message occupies one of the ``QueueSender``'s
+limited *slots* from when it is sent until it ends. A deferred message has no slot. Since ``QueueSender.lose`` frees
+one, this module takes a slot before it gives up a message. ``message.tried`` lists the members not to choose again.
+"""
 
 from __future__ import annotations
 
@@ -92,9 +97,10 @@ class DeferredMessages:
             return True
         # A large message may have to wait even if its member has room now.
         is_small = len(message.envelope) <= INLINE_BYTES
-        if is_small and self._sender.has_free_slot and self._sender.member_with_room(message, ()) is not None:
+        may_send_now = is_small and self._sender.has_free_slot
+        if may_send_now and self._sender.member_with_room(message, excluding=()) is not None:
             return False
-        # An agent does not receive its own messages.
+        # An agent does not receive its own messages, so there is nothing to defer if it is the only member.
         return self._registry.table.index.all_members(message.queue) != [message.from_agent]
 
     async def defer(self, mailbox: Mailbox, message: QueuedMessage) -> None:
@@ -137,7 +143,8 @@ class DeferredMessages:
         if deferred.wait_until is None and self.is_unreachable(queue) and self._has_full_member(queue):
             deferred.wait_until = clock() + MAX_OUTAGE_S
         while self.is_unreachable(queue):
-            if deferred.wait_until is None or clock() >= deferred.wait_until or self._sender.has_left:
+            may_wait = deferred.wait_until is not None and clock() < deferred.wait_until
+            if not may_wait or self._sender.has_left:
                 return
             await asyncio.sleep(STALL_CHECK_S)
         if deferred.messages:
@@ -209,9 +216,11 @@ class DeferredMessages:
         del self._deferred[key]
 
     async def _send_oldest(self, deferred: DeferredQueue) -> None:
+        """Send the first message, for which the caller has taken a slot. It stays if its members are unreachable."""
         message = deferred.messages[0]
         is_sent = await self._sender.send(message)
-        if not is_sent and not self._sender.is_handing_over and self.is_unreachable(message.queue):
+        may_retry = not is_sent and not self._sender.is_handing_over
+        if may_retry and self.is_unreachable(message.queue):
             message.tried = ()
             self._sender.free_slots(1)
             return

@@ -4,6 +4,9 @@ Each unhandled message occupies one of ``MAX_UNHANDLED`` *slots*, and normally h
 path avoids creating that object. It takes the settings from an earlier message of the same topic, the *model*, and
 tracks consecutive messages to one member together, as a *run* (``QueuedRun``). A run is *split* into single messages
 when they need individual treatment, such as redelivery.
+
+An ``Outbox`` sends *records* to one node, and numbers them. Each message is one record. Its *envelope* is the payload,
+preceded by the group's name and the key.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from msgspec.structs import replace
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
 from zmesh.base.model import MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
-from zmesh.messaging.groups.topics import PublishedTopic
+from zmesh.messaging.groups.topics import NO_SENDER, PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import DeliveryProgress, Receipt, failure_of
 from zmesh.messaging.losses import HANDLED
@@ -79,7 +82,10 @@ class QueueSender:
         # Messages are batched only if they share a ``Route`` object. So each destination's latest (topic, route) is
         # kept for reuse, for one iteration of the event loop.
         self._routes: dict[Destination, tuple[str, Route]] = {}
-        self._is_ask_due = self.has_left = False
+        self._is_ask_due = False
+        # This is set once this node has left the mesh.
+        self.has_left = False
+        # While this node is leaving, its deferred messages are sent even to members whose mailboxes are full.
         self.is_handing_over = False
         self._unhandled = 0
         # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
@@ -102,23 +108,27 @@ class QueueSender:
         outbox = member.outbox or self._router.outbox_to(member)
         if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
             return None
+
         record = outbox.next_record
         runs = self._runs.get(outbox)
         run = runs[-1] if runs else None
         # Start a new run, unless this record directly follows the last run, with the same model and member.
-        if not run or run.model is not model or run.member is not member or run.first + len(run.envelopes) != record:
+        is_alike = run is not None and run.model is model and run.member is member
+        if run is None or not is_alike or run.first + len(run.envelopes) != record:
             if self._registry.table.is_gone(member.node_id):
                 return None
             run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
             self._runs.setdefault(outbox, deque()).append(run)
             model.destination = None if self._router.has_choice(model.queue) else member
+
         run.envelopes.append(envelope)
         self._unasked[outbox].append(record)
         self._unhandled += 1
         member.outstanding += 1
         outbox.append(run.route, envelope)
         number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
-        topic.sender = -1  # The next message must not take the topic's fast path, which skips the queue groups.
+        # The next message must not take the topic's fast path, which skips the queue groups.
+        topic.sender = NO_SENDER
         return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
 
     @property
@@ -163,19 +173,21 @@ class QueueSender:
                 outbox = self._router.outbox_to(destination)
                 has_to_wait = not has_room(outbox, destination.agent_id)
             message.tried += (destination,)
+
             # A message stays buffered until a dead node returns. Skip that node if this could block publishers.
             is_crowded = self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
             if (has_to_wait or is_crowded) and self._registry.table.is_gone(destination.node_id):
                 continue
+
             # Schedule a status request, which asks the receiver to report when it has handled the message. The append
             # below schedules a flush. Scheduling the request first lets that flush send both in one frame.
-            self._ask_soon()
+            self._request_outcomes_soon()
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
             try:
                 if has_to_wait or len(message.envelope) > INLINE_BYTES:
                     number = await self._append_later(route, message, is_blocked=has_to_wait)
-                    self._ask_soon()
+                    self._request_outcomes_soon()
                 else:
                     number = outbox.append(route, message.envelope)
             except BaseException as error:
@@ -186,6 +198,7 @@ class QueueSender:
                 if isinstance(error, PeerLost | TimeoutError):
                     continue
                 raise
+
             message.destination = destination
             message.outbox = outbox
             message.number = number
@@ -256,6 +269,7 @@ class QueueSender:
             if is_full and self.member_with_room(message, message.tried) is not None:
                 del self._blocked[scope]
                 scope.reschedule(self._runtime.loop.time())
+
         # Collect each member's unhandled messages. A member is stalled if its oldest one is the same as last time.
         held: dict[Destination, list[QueuedMessage]] = {}
         for outbox in self._sent | self._runs:
@@ -279,11 +293,14 @@ class QueueSender:
         # The messages may belong to several queue groups. Each needs another member with room, and ``outstanding``
         # becomes the highest number of unhandled messages among those members.
         outstanding = 0
-        for message in {each.queue: each for each in messages}.values():
+        one_per_queue = {message.queue: message for message in messages}
+        for message in one_per_queue.values():
             other = self.member_with_room(message, [member])
             if other is None:
                 return
             outstanding = max(outstanding, other.outstanding)
+
+        # Round in favour of the stalled member, unless the others are idle. They then get even a single message.
         kept = (len(messages) + outstanding + 1) // 2 if outstanding else len(messages) // 2
         for message in messages[kept:]:
             message.is_reclaimed = True
@@ -295,12 +312,12 @@ class QueueSender:
 
     # -- outcomes ------------------------------------------------------------------------------------------------------
 
-    def _ask_soon(self) -> None:
+    def _request_outcomes_soon(self) -> None:
         if not self._is_ask_due:
             self._is_ask_due = True
-            self._runtime.loop.call_soon(self._ask)
+            self._runtime.loop.call_soon(self._request_outcomes)
 
-    def _ask(self) -> None:
+    def _request_outcomes(self) -> None:
         """Ask the receivers to report the outcomes of the messages that were sent in this tick."""
         unasked = self._unasked
         self._unasked = defaultdict(list)
@@ -338,10 +355,12 @@ class QueueSender:
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
         runs = self._runs.get(outbox)
-        while runs and (run := runs[0]).first < numbers.stop:
+        while runs and runs[0].first < numbers.stop:
+            run = runs[0]
             # If the start of a run was handled, drop those messages in bulk. Otherwise split the run, so that the loop
             # below treats each message.
-            if outcome == HANDLED and run.first >= numbers.start and not run.messages:
+            is_start_handled = outcome == HANDLED and run.first >= numbers.start
+            if is_start_handled and not run.messages:
                 count = min(len(run.envelopes), numbers.stop - run.first)
                 del run.envelopes[:count]
                 run.first += count
@@ -351,11 +370,13 @@ class QueueSender:
                 self._sent.setdefault(outbox, {}).update(run.split())
             if not run.envelopes:
                 runs.popleft()
+
         sent = self._sent.get(outbox, {})
         # Iterate over the smaller of the two collections.
         reported = numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers)
         for number in reported:
-            if (message := sent.pop(number, None)) is None:
+            message = sent.pop(number, None)
+            if message is None:
                 continue
             if outcome == HANDLED:
                 self.end(message)
@@ -393,7 +414,9 @@ class QueueSender:
 
     def node_died(self, node_id: str) -> None:
         """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
-        self._stranded = {outbox: left for outbox in self._stranded if (left := self._unacknowledged_in(outbox))}
+        # First forget the messages that earlier dead nodes have acknowledged since.
+        remaining = {outbox: self._unacknowledged_in(outbox) for outbox in self._stranded}
+        self._stranded = {outbox: messages for outbox, messages in remaining.items() if messages}
         for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
             self._stranded[outbox] = self._unacknowledged_in(outbox)
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
@@ -411,6 +434,7 @@ class QueueSender:
         was_reclaimed = message.is_reclaimed
         message.is_reclaimed = False
         if was_reclaimed:
+            # Returning a message is no failed attempt. Any member except the stalled one may get it.
             message.tried = message.tried[-1:]
         else:
             message.attempts += 1
@@ -488,7 +512,7 @@ class QueuedMessage(Struct, eq=False):
     envelope: bytes
     options: SendOptions
     trace: TraceHeaders | None
-    tried: tuple[Destination, ...] = ()
+    tried: tuple[Destination, ...] = ()  # These members are not chosen again. The last one is the latest choice.
     attempts: int = 1
     destination: Destination | None = None  # This member has the message now.
     outbox: Outbox | None = None
@@ -528,7 +552,7 @@ class QueuedMessage(Struct, eq=False):
                     await self.requests.unless_dead(outbox, outbox.acknowledged(number))
                     return
             except (PeerLost, MessageFailed):
-                pass
+                pass  # The sender redelivers or ends the message, and either sets ``changed``.
             await changed.wait()
         if self.error is not None:
             raise self.error
@@ -560,18 +584,18 @@ class QueuedDelivery(Struct, eq=False):
         return (run.split()[self._record],)
 
     def is_sent(self, number: int) -> bool:
-        open_ones = (message for message in self._queued if not message.is_over)
+        unfinished = (message for message in self._queued if not message.is_over)
         return self._topic.is_sent(number) and all(
-            message.outbox is not None and message.outbox.is_sent(message.number) for message in open_ones
+            message.outbox is not None and message.outbox.is_sent(message.number) for message in unfinished
         )
 
     async def sent(self, number: int) -> None:
         await self.acknowledged(number)
 
     def is_acknowledged(self, number: int) -> bool:
-        open_ones = (message for message in self._queued if not message.is_over)
+        unfinished = (message for message in self._queued if not message.is_over)
         return self._topic.is_acknowledged(number) and all(
-            message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in open_ones
+            message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in unfinished
         )
 
     async def acknowledged(self, number: int) -> None:
@@ -591,6 +615,7 @@ class QueuedDelivery(Struct, eq=False):
     def cause_of(self, number: int) -> str:
         """Return the reason why delivery failed, as far as this node knows."""
         for message in self._queued:
-            if (error := message.error) is not None:
+            error = message.error
+            if error is not None:
                 return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST
         return self._topic.cause_of(number)
