@@ -30,6 +30,7 @@ from zmesh.serialization.wire import NAMES_CLASSES
 Target = Callable[..., Any] | FunctionInfo | str
 # By default, ``map`` has at most this many calls that are open, or whose results are not read yet.
 MAP_AHEAD: Final = 64
+# This caches each function's signatures, by whether it is a bound method, and by the name under which it is served.
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
@@ -141,6 +142,8 @@ class Callee(NamedTuple):
                 kwargs = {**kwargs, "key": self.key}
             if self.signature is not None:
                 return self.signature.pack_arguments(args, kwargs)
+
+            # The caller does not have the function's code, so the parameters' names come from a worker.
             named = dict(zip(names, args, strict=False), **kwargs)
             if len(named) < len(args) + len(kwargs):
                 got = ", ".join([f"{len(args)} positional", *kwargs])
@@ -150,6 +153,8 @@ class Callee(NamedTuple):
                 )
             if self.info is not None:
                 return pack_named(self.name, _without_defaults(self.info, named), partial(write, as_json=True))
+
+            # The worker may ask for the class names of all instances. Otherwise, add them only where that is safe.
             if info is not None and info.arguments.get(NAMES_CLASSES):
                 return pack_named(self.name, named, write_with_class_names)
             schemas = {} if info is None else info.arguments.get("properties", {})

@@ -145,7 +145,8 @@ class Catalog:
         for agent_id, node_id in homes:
             status = nodes[node_id].status
             agent = nodes[node_id].agents[agent_id]
-            if status is NodeStatus.DISCONNECTED or not (DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities):
+            is_function = DESCRIPTION_HASH_KEY in agent.metadata and bool(agent.capabilities)
+            if status is NodeStatus.DISCONNECTED or not is_function:
                 continue
             served = agent.capabilities[0]
             if name in (None, served) and self._runtime.access.may_offer(node_id, served):
@@ -210,13 +211,17 @@ class Catalog:
         """If the function is not served, wait a moment for nodes that have only just started."""
         registry = self._registry
         is_offered = partial(named_nodes.is_offered, registry, name, node)
-        if not is_offered():
-            starts_ms = [peer.incarnation for peer in registry.nodes() if not (peer.is_self or peer.is_client)]
-            age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
+        if is_offered():
+            return
+
+        # A node's incarnation is the time at which it has started.
+        starts_ms = [peer.incarnation for peer in registry.nodes() if not (peer.is_self or peer.is_client)]
+        age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
+        # The age is negative if that node's clock is ahead.
+        if abs(age_s) < YOUNG_S:
+            still_young_s = YOUNG_S - max(age_s, 0)
             with suppress(RequestTimeout):
-                # The age is negative if that node's clock is ahead.
-                if abs(age_s) < YOUNG_S:
-                    await registry.table.wait(is_offered, min(YOUNG_S - max(age_s, 0), timeout_s), "")
+                await registry.table.wait(is_offered, min(still_young_s, timeout_s), "")
 
     async def discover_all(self, timeout_s: float) -> None:
         """Wait for the functions that a call would wait for, so that a list does not lack them.
@@ -251,19 +256,24 @@ class Catalog:
         if inherited is not None and inherited < deadline:
             timeout_s -= deadline - inherited
             deadline = inherited
+
         if not named_nodes.is_offered(self._registry, name, node):
             await self._initial_sync.wait_for_agent(Capability(name, node=node), deadline - clock())
         await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0), node)
+
+        # Keep waiting while any node that is known to serve the function, or that might, has not responded.
         was_waiting = False
         while not self._is_served(name, node):
             silent = {worker.node_id for worker in self.workers(name, node)}
             waiting_for = silent or self._undiscovered(node)
             left_s = deadline - clock()
-            if waiting_for and left_s <= 0:
-                raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
-            if not waiting_for and (not was_waiting or left_s <= 0):
+            if waiting_for:
+                if left_s <= 0:
+                    raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
+            elif not was_waiting or left_s <= 0:
                 return False
-            if not waiting_for:  # The silent worker is gone, but its supervisor may be replacing it.
+            else:
+                # The silent worker is gone, but its supervisor may be replacing it.
                 await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
             # After the last slow node has answered, wait one more interval, because it may name further nodes.
             was_waiting = bool(waiting_for)
@@ -316,20 +326,27 @@ class Catalog:
         return self._recent.get(name)
 
     async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
-        """See ``AgentNetwork.functions``. ``timeout_s`` replaces ``LIST_WAIT_S``."""
+        """Return the descriptions of all functions that this node may call, or only that of ``name``.
+
+        Missing descriptions are fetched. This waits for them up to ``timeout_s``, or by default ``LIST_WAIT_S``.
+        """
         deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
         if name:
             await self._wait_for_young_nodes(name, timeout_s or inf)
+
         versions: dict[Version, list[FunctionInstance]] = {}
         for worker in self.workers(name):
             versions.setdefault(worker.version, []).append(worker)
         missing = [version for version in versions if version not in self._descriptions]
         if name is None or len(self._descriptions) > 2 * self._size_after_pruning:
             self._prune()
+
         fetches = [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]
         for fetch in fetches:
             left_s = (deadline or fetch.wait_until) - self._runtime.clock()
             await asyncio.wait([fetch.task], timeout=max(0.0, left_s))
+
+        # During a deploy, a function has several versions. The one with the most workers is listed.
         by_name: dict[str, list[FunctionInstance]] = {}
         for worker in filter(self._may_ask, self.workers(name)):
             by_name.setdefault(worker.function, []).append(worker)

@@ -24,6 +24,7 @@ from zmesh.messaging.routes.router import has_room
 from zmesh.serialization.encoding import Reader
 
 T = TypeVar("T")
+# Such a function stores a job, given its id (or None) and its arguments. It returns the id, and whether the job is new.
 StoreJob = Callable[[str | None, bytes], Awaitable[tuple[str, bool]]]
 
 
@@ -228,7 +229,8 @@ class PlainCall(Invocation):
                 failures += 1
                 if failures > step.retry_policy.retries or isinstance(error, self._raises):
                     raise
-            await asyncio.sleep(step.retry_policy.delay_ms(failures, self.key("zmesh backoff")) / 1000)
+            jitter_seed = self.key("zmesh backoff")
+            await asyncio.sleep(step.retry_policy.delay_ms(failures, jitter_seed) / 1000)
 
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message
@@ -246,4 +248,5 @@ class PlainCall(Invocation):
             self._keys = Counter()
         keys = self._keys
         keys[name] += 1
-        return hashlib.blake2b(ascii((self._message.message_id, name, keys[name])).encode(), digest_size=16).hexdigest()
+        identity = ascii((self._message.message_id, name, keys[name]))
+        return hashlib.blake2b(identity.encode(), digest_size=16).hexdigest()

@@ -350,9 +350,9 @@ def is_decorated(value: Any) -> bool:
     kind = type(value)
     if kind in (MethodType, staticmethod, classmethod):
         return is_decorated(value.__func__)
-    return type(inspect.getattr_static(value, OPTIONS_ATTRIBUTE, None)) is FunctionOptions or (
-        kind is partial and is_decorated(value.func)
-    )
+    if type(inspect.getattr_static(value, OPTIONS_ATTRIBUTE, None)) is FunctionOptions:
+        return True
+    return kind is partial and is_decorated(value.func)
 
 
 def function_options_of(target: object) -> FunctionOptions | None:
@@ -368,4 +368,7 @@ def function_options_of(target: object) -> FunctionOptions | None:
 
 def is_unbound(target: object) -> bool:
     """Whether this is a method that was taken from its class, and not from an instance."""
-    return inspect.isfunction(target) and next(iter(inspect.signature(target).parameters), "") == "self"
+    if not inspect.isfunction(target):
+        return False
+    first_parameter = next(iter(inspect.signature(target).parameters), "")
+    return first_parameter == "self"

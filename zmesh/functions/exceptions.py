@@ -40,7 +40,12 @@ def expected_error(error: Exception, listed: Classes) -> ExpectedError:
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, listed)]
     named = next((kind for kind in ancestry if kind in listed), listed[0])
     classes = [(kind.__module__, kind.__name__) for kind in ancestry[:MAX_CLASSES]]
-    attributes = {name: packed for name, value in attributes_of(error) if (packed := _packed(value)) is not None}
+    attributes = {}
+    for name, value in attributes_of(error):
+        packed = _packed(value)
+        if packed is not None:
+            attributes[name] = packed
+
     details = msgspec.msgpack.encode(Details(classes, _packed(error.args), attributes))
     if len(details) > MAX_FAILURE_DETAILS_BYTES:
         details = msgspec.msgpack.encode(Details(classes))
@@ -56,7 +61,10 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
     except (msgspec.MsgspecError, ValueError):
         # A worker in another language need not send details.
         details = Details([])
-    for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):
+
+    # The last resort is the reply's error type, which is a class name without a module.
+    names = [*details.classes[:MAX_CLASSES], ("", failure.error_type)]
+    for kind in _matching(listed, names):
         # Some classes of extension modules can be created only by their own constructor.
         with suppress(TypeError):
             error = with_text(kind, partial(_rebuild, details=details, text=failure.error_text), failure.error_text)
@@ -70,6 +78,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
 def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
     """Yield the listed class or loaded subclass for each of these names that has one."""
     known = list(listed)
+    # The list grows while it is traversed.
     for kind in known:
         known += [
             subclass for subclass in kind.__subclasses__() if subclass not in known and not is_substitute(subclass)
@@ -78,7 +87,9 @@ def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Ex
     # such as a stub or a script.
     for module, name in names:
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
-        yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
+        candidates = [kind for kind in named if kind.__module__ == module] or named
+        if candidates:
+            yield candidates[0]
 
 
 def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exception], text: str) -> Exception:

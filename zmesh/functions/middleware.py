@@ -94,12 +94,12 @@ class MiddlewareChain:
     """
 
     def __init__(self, generators: list[Middleware]) -> None:
-        self._async = [each for each in generators if inspect.isasyncgenfunction(each)]
-        self._sync = [each for each in generators if each not in self._async]
+        self._async = [generator for generator in generators if inspect.isasyncgenfunction(generator)]
+        self._sync = [generator for generator in generators if generator not in self._async]
 
     @classmethod
     def of(cls, given: Iterable[Middleware]) -> MiddlewareChain | None:
-        """Returns None if there is no middleware. Raises ``UsageError``."""
+        """Validate the user's middleware, and return its chain, or None if there is none. Raises ``UsageError``."""
         if not isinstance(given, Iterable):
             raise UsageError(f"middleware={given!r:.100} must be a list, as in middleware=[report_errors]")
         generators = list(given)
@@ -160,13 +160,13 @@ class MiddlewareChain:
         yield _AsyncSource(items)
 
     async def _enter_async(self, stack: AsyncExitStack, info: CallInfo) -> None:
-        for each in self._async:
-            await stack.enter_async_context(_around_async(each(info)))
+        for generator in self._async:
+            await stack.enter_async_context(_around_async(generator(info)))
 
     def _sync_entered(self, info: CallInfo) -> ExitStack:
         with ExitStack() as stack:
-            for each in self._sync:
-                stack.enter_context(_around(each(info)))
+            for generator in self._sync:
+                stack.enter_context(_around(generator(info)))
             return stack.pop_all()
 
 

@@ -133,7 +133,7 @@ def plain_checksum(
         return WILDCARD
     place = _Place.PROMPT if as_prose else _place_under(name, _Place.DATA)
     try:
-        form = canonical((key, _plain(value, place)))
+        form = canonical((key, _without_volatile(value, place)))
     except (Mismatch, RecursionError):
         return WILDCARD
     if ignores_temporary:
@@ -208,11 +208,11 @@ def _place_under(name: object, place: _Place) -> _Place:
     return _Place.ID if _ID_NAME.fullmatch(name) else _Place.DATA
 
 
-def _plain(value: Any, place: _Place) -> Any:
-    """Return a value without its volatile parts, ready for ``canonical``."""
+def _without_volatile(value: Any, place: _Place) -> Any:
+    """Return a value without its volatile parts, ready for ``canonical``. A volatile scalar becomes ""."""
     is_prose = place in (_Place.PROMPT, _Place.MESSAGE)
     if isinstance(value, str):
-        return _plain_text(value, place)
+        return _stable_text(value, place)
     if isinstance(value, uuid.UUID):
         return "" if is_prose else value
     if isinstance(value, datetime.datetime | datetime.time):
@@ -224,36 +224,38 @@ def _plain(value: Any, place: _Place) -> Any:
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
         pattern = _compiled(_VOLATILE_IN_PROSE if is_prose else _CLOCK)
         return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
+
     if isinstance(value, AbstractSet):
-        return sorted(canonical(_plain(member, place)) for member in value)
+        return sorted(canonical(_without_volatile(member, place)) for member in value)
     if isinstance(value, Mapping):
-        return _plain_fields(value, _Place.MESSAGE if _is_message(value) else place)
+        return _stable_fields(value, _Place.MESSAGE if _is_message(value) else place)
     fields = _fields_without_defaults(value)
     if fields is not None:
         is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
         is_message = is_of_framework or _is_message(fields_of(value) or fields)
         class_name, _, _ = type(value).__name__.partition("[")
-        return class_name, _plain_fields(fields, _Place.MESSAGE if is_message else place)
-    return [_plain(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
+        return class_name, _stable_fields(fields, _Place.MESSAGE if is_message else place)
+    return [_without_volatile(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
 
 
-def _plain_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
+def _stable_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
     return sorted(
-        canonical((_plain(name, place), _plain(value, _place_under(name, place))))
+        canonical((_without_volatile(name, place), _without_volatile(value, _place_under(name, place))))
         for name, value in fields.items()
         if not _is_volatile(name, value, place)
     )
 
 
-def _plain_text(text: str, place: _Place) -> str:
+def _stable_text(text: str, place: _Place) -> str:
     if place is _Place.ID:
         return text[:MAX_TEXT_CHARS]
     start = text[: 2 * MAX_TEXT_CHARS]
     as_prose = _compiled(_VOLATILE_IN_PROSE).sub("", start)
-    is_data = place is _Place.DATA and len(list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))) < MIN_PROSE_WORDS
-    if is_data and as_prose != start:
-        # In data, dates and ids count. Only the readings of a clock are removed.
-        return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
+    if place is _Place.DATA and as_prose != start:
+        first_words = list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))
+        if len(first_words) < MIN_PROSE_WORDS:
+            # The string is not prose, so its dates and ids count. Only the readings of a clock are removed.
+            return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
     return as_prose[:MAX_TEXT_CHARS]
 
 
@@ -261,13 +263,17 @@ def _is_message(fields: Mapping[Any, Any]) -> bool:
     """Whether these are the fields of a chat message. A "role" field is not enough: an employee has one too."""
     kind = fields.get("type")
     # A message of pydantic-ai has its roles in its parts.
-    has_role = "role" in fields or ("kind" in fields and "parts" in fields and "timestamp" in fields)
-    has_role = has_role or (isinstance(kind, str) and kind in _MESSAGE_TYPES)
+    is_from_pydantic_ai = "kind" in fields and "parts" in fields and "timestamp" in fields
+    has_message_type = isinstance(kind, str) and kind in _MESSAGE_TYPES
+    has_role = "role" in fields or is_from_pydantic_ai or has_message_type
     return has_role and any(name in fields for name in _MESSAGE_BODIES)
 
 
 def _fields_without_defaults(value: Any) -> dict[str, Any] | None:
-    """Return None if ``value`` has no fields. Defaults are left out, so that a deploy can add a field that has one."""
+    """Return the fields that differ from their defaults, or None if the value's class has no fields.
+
+    Leaving the defaults out lets a deploy add a field that has one.
+    """
     fields = value._asdict() if hasattr(type(value), "_field_defaults") else fields_of(value)
     if fields is None:
         return None

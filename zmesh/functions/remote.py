@@ -102,6 +102,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         self._key = backend.callee.key
 
     async def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits_in_job: bool = True) -> bytes:
+        """Encode a call's arguments. Without the function's code, this may have to ask a worker for its parameters."""
         backend = self._backend
         names: Sequence[str] = ()
         if args and self._signature is None:
@@ -130,6 +131,8 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         return self._backend.stream(partial(self._pack, args, kwargs))
 
     async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
+        """Implement ``map``: a background task starts the calls, while this generator yields their results in order."""
+        # None marks the end of the calls.
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
         room = asyncio.Semaphore(self._backend.options.get("ahead", MAP_AHEAD))
         unread = dict[asyncio.Task[Any], None]()
@@ -325,7 +328,10 @@ async def retry_in_job(
     Only a job's calls are retried, and only for an outage, such as a missing worker. Otherwise, ``error`` is re-raised.
     """
     job = RUNNING_JOB.get()
-    if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
+    # A call to one specific agent is not retried, because no other worker could take it.
+    if not isinstance(to, Capability) or not isinstance(error, NetworkError):
+        raise error from None
+    if job is None or not job.is_running_here:
         raise error from None
     # Clear ``RUNNING_JOB`` while retrying. Otherwise, a failing ``call`` would start a nested retry loop.
     token = RUNNING_JOB.set(None)

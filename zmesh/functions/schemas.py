@@ -105,6 +105,7 @@ def answer_schema(reader: Reader) -> Schema:
 
 
 def _with_class_note(schema: Schema, kind: Type) -> Schema:
+    """Add the keyword that asks senders for class names, if the type has subclasses or ambiguous unions."""
     return schema | {NAMES_CLASSES: True} if Writer(kind).may_name_classes() else schema
 
 
@@ -129,8 +130,11 @@ class _Builder:
     def __init__(self, *, is_result: bool) -> None:
         self._is_result = is_result
         self._definitions: dict[str, Schema] = {}
+        # This maps each class or named type to the name of its definition.
         self._names: dict[object, str] = {}
+        # These definitions have been referred to, but not built yet.
         self._pending: list[tuple[str, Record | Named | Scalar]] = []
+        # This maps each type that pydantic describes to the number in its placeholder.
         self._delegated: dict[Delegated, int] = {}
 
     def schema(self, kind: Type) -> Schema:  # noqa: C901  # one case for each kind of type
@@ -147,8 +151,7 @@ class _Builder:
                     _add_constraint(schema, constraint, kind.core)
                 return schema | (_as_json(kind.notes) if isinstance(kind, Constrained) else {})
             case Alternatives():
-                members = sorted(kind.members, key=lambda member: member.shapes == {"null"})
-                return {"anyOf": [self.schema(member) for member in members]}
+                return {"anyOf": [self.schema(member) for member in _with_null_last(kind)]}
             case Container():
                 items = self.schema(kind.item)
                 return {"type": "array", "items": items} if items else {"type": "array"}
@@ -160,10 +163,7 @@ class _Builder:
                 parts = {"propertyNames": self._keys(kind.key), "additionalProperties": self.schema(kind.value)}
                 return {"type": "object", **{keyword: part for keyword, part in parts.items() if part}}
             case Array():
-                has_strings = kind.scalar_type is sys.modules["numpy"].str_
-                description = f"an array of {'strings' if has_strings else 'numbers'}, as nested lists"
-                dtype = {} if kind.scalar_type is None else {"dtype": kind.scalar_type.__name__}
-                return {"type": "array", "items": {}, "format": "ndarray", "description": description, **dtype}
+                return _array_schema(kind)
         return {"description": "any value"} if kind.annotation is object else {}
 
     def _is_described_by_pydantic(self, kind: Delegated) -> bool:
@@ -174,7 +174,8 @@ class _Builder:
     def _reference(self, kind: Record | Named | Scalar) -> Schema:
         key = kind.cls if isinstance(kind, Scalar) else kind
         if key not in self._names:
-            name = self._names[key] = self._free_name(kind.name if isinstance(kind, Named) else kind.cls.__name__)
+            name = self._free_name(kind.name if isinstance(kind, Named) else kind.cls.__name__)
+            self._names[key] = name
             self._definitions[name] = {}
             self._pending.append((name, kind))
         return {"$ref": PREFIX + self._names[key]}
@@ -232,6 +233,7 @@ class _Builder:
         try:
             schemas = self._pydantic_schemas(list(self._delegated))
         except _pydantic_errors():
+            # Describe the types one by one, so that only those that fail lose their details.
             schemas = [self._pydantic_schema(kind) for kind in self._delegated]
         for part in parts:
             if _PLACEHOLDER in part:
@@ -248,10 +250,13 @@ class _Builder:
         mode = "serialization" if self._is_result else "validation"
         inputs = [(index, mode, kind.adapter) for index, kind in enumerate(kinds)]
         by_input, shared = sys.modules["pydantic"].TypeAdapter.json_schemas(inputs)
+
+        # Adopt pydantic's definitions, under names that do not clash with this builder's own.
         names = {}
         for name, definition in shared.get("$defs", {}).items():
             names[name] = self._free_name(name)
             self._definitions[names[name]] = definition
+
         schemas = [copied(by_input[index, mode]) for index in range(len(kinds))]
         parts = list(subschemas({**shared, "anyOf": schemas}))
         for part in parts:
@@ -281,6 +286,8 @@ class _Builder:
             self._definitions[name] = self._definition(kind)
         if self._delegated:
             self._fill_placeholders(root)
+
+        # Begin with the definitions that are inlined themselves, so that their copies are already complete.
         definitions = self._definitions
         inlined = _inlined_names(root, definitions)
         for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
@@ -292,12 +299,19 @@ class _Builder:
             for _ in range(MAX_INLINED_LEVELS):
                 if referenced_name(part) in definitions:
                     _write_out(part, definitions)
-        # Keep the definitions that are still reachable. The list grows while it is traversed.
-        used = _references(root)
-        for name in used:
-            used += [other for other in dict.fromkeys(_references(definitions.get(name, {}))) if other not in used]
-        kept = {name: definitions[name] for name in used if name in definitions}
+
+        kept = _reachable_definitions(root, definitions)
         return root | {"$defs": kept} if kept else root
+
+
+def _reachable_definitions(root: Schema, definitions: dict[str, Schema]) -> dict[str, Schema]:
+    used = _references(root)
+    # The list grows while it is traversed.
+    for name in used:
+        for other in _references(definitions.get(name, {})):
+            if other not in used:
+                used.append(other)
+    return {name: definitions[name] for name in used if name in definitions}
 
 
 def _references(schema: Schema) -> list[str]:
@@ -355,7 +369,21 @@ def _scalar_schema(kind: Scalar) -> Schema:
         return {}
 
 
+def _array_schema(kind: Array) -> Schema:
+    noun = "strings" if kind.scalar_type is sys.modules["numpy"].str_ else "numbers"
+    description = f"an array of {noun}, as nested lists"
+    schema: Schema = {"type": "array", "items": {}, "format": "ndarray", "description": description}
+    if kind.scalar_type is not None:
+        schema["dtype"] = kind.scalar_type.__name__
+    return schema
+
+
+def _with_null_last(union: Alternatives) -> list[Type]:
+    return sorted(union.members, key=lambda member: member.shapes == {"null"})
+
+
 def _heading(cls: type) -> Schema:
+    """Return a class's title and description. A docstring that Python has generated is left out."""
     text = inspect.cleandoc(cls.__doc__ or "")
     is_generated = text == "An enumeration." or (text.startswith(f"{cls.__name__}(") and text.endswith(")"))
     if text and not is_generated:
@@ -381,14 +409,14 @@ def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:
     """Describe a constraint where JSON Schema can. A keyword affects only values of its own JSON type."""
     name, bound = constraint
     if isinstance(kind, Alternatives) and "anyOf" in schema:
-        members = sorted(kind.members, key=lambda member: member.shapes == {"null"})
-        for member, described in zip(members, schema["anyOf"], strict=False):
+        for member, described in zip(_with_null_last(kind), schema["anyOf"], strict=False):
             _add_constraint(described, constraint, member.core)
         return
     cls = getattr(kind, "cls", dict if isinstance(kind, Dictionary) else object)
     if not constraint.applies_to(cls):
         return
-    if name in _NUMBER_KEYWORDS and cls in (int, float) and type(bound) in (int, float) and math.isfinite(bound):
+    is_numeric = cls in (int, float) and type(bound) in (int, float)
+    if name in _NUMBER_KEYWORDS and is_numeric and math.isfinite(bound):
         _tighten(schema, _NUMBER_KEYWORDS[name], bound, is_lower=name in ("ge", "gt"))
     elif name == "pattern":
         schema["pattern"] = getattr(bound, "pattern", bound)

@@ -62,12 +62,31 @@ class JobWorker(Protocol):
         """Whether jobs wait for a slot of this worker, or for the end of an earlier attempt on it."""
 
 
+def _encode_description(signature: Signature, options: FunctionOptions) -> bytes:
+    """Return the function's ``FunctionInfo`` as JSON. The fields for jobs are left out unless they are set."""
+    raises = tuple(kind.__name__ for kind in options.raises)
+    info = msgspec.structs.replace(signature.describe(), raises=raises, durable=options.durable)
+    fields = msgspec.structs.asdict(info)
+    if not options.durable:
+        del fields["durable"]
+
+    given = {name: getattr(options, name) for name in JOB_OPTIONS if name not in ("retries", "backoff_s")}
+    fields["job_options"] = {name: value for name, value in given.items() if value is not None}
+    if not fields["job_options"]:
+        del fields["job_options"]
+    # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
+    return msgspec.json.encode(fields, enc_hook=str)
+
+
 class FunctionServer:
     """Handles the incoming calls of one function.
 
     For each call, the server validates the arguments, runs the function, and encodes the result. An ``async def`` runs
     on the event loop, and a plain ``def`` runs in a thread. A generator's items are sent as a stream. Calls and jobs
     share the function's concurrency limit and threads.
+
+    There are three entry points. ``_handle`` is the handler of the function's agent. ``defer`` is a faster substitute
+    for a simple plain ``def``, which needs no asyncio task. ``run_job`` runs the function for a job's worker.
 
     The constructor raises ``UsageError`` if the function cannot be served.
     """
@@ -93,6 +112,7 @@ class FunctionServer:
         self.new_context = partial(signature.context_class, network)
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock
+
         self.is_durable = options.durable
         self.retry_policy = checked_retry_policy(options.retries, options.backoff_s)
         if options.durable and signature.is_stream:
@@ -101,18 +121,10 @@ class FunctionServer:
             )
         if options.durable:
             check_durable_name(self.name)
-        raises = tuple(kind.__name__ for kind in options.raises)
-        info = msgspec.structs.replace(signature.describe(), raises=raises, durable=options.durable)
-        fields = msgspec.structs.asdict(info)
-        if not options.durable:
-            del fields["durable"]
-        given = {name: getattr(options, name) for name in JOB_OPTIONS if name not in ("retries", "backoff_s")}
-        fields["job_options"] = {name: value for name, value in given.items() if value is not None}
-        if not fields["job_options"]:
-            del fields["job_options"]
-        # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
-        self._description = msgspec.json.encode(fields, enc_hook=str)
+
+        self._description = _encode_description(signature, options)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
+
         self.job_worker: JobWorker | None = None
         self.slots: Slots | None = None
         if options.concurrency:
@@ -128,6 +140,7 @@ class FunctionServer:
             network,
             runtime.incidents,
         )
+
         # Inspect the function as given, without unwrapping its decorators. A synchronous wrapper around an ``async
         # def`` may block, so it must run in a thread like any plain ``def``.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
@@ -145,20 +158,23 @@ class FunctionServer:
         if message.message_type is BROADCAST and message.group is None:
             return None  # A broadcast to all agents is not a call.
         if payload[:1] == DESCRIBE:
-            self._forgo(message)
+            self._release_reservation(message)
             return self._answer_about_function(payload)
         began = self._clock()
         try:
             arguments = signature.read_arguments(payload)
         except BaseException as error:
             self.history.record_error(began)
-            self._forgo(message)
+            self._release_reservation(message)
             raise_as_failure(error)
             raise
+
+        # Under an access policy, the function's own calls must come from its agent, which ``SERVING`` identifies.
         serving = None if self._access.policy is None else SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
-            return items if message._is_stream or is_json(payload) else await self._listed(items)
+            return items if message._is_stream or is_json(payload) else await self._collect_items(items)
+
         try:
             if not self._is_direct:
                 result = await self._run(message, arguments)
@@ -169,6 +185,7 @@ class FunctionServer:
         except BaseException as error:
             self.fail(error, message, began)
             raise
+
         # ``reply_with`` is inlined here, because this is the hot path.
         try:
             reply = signature.write_reply(result, payload)
@@ -257,18 +274,20 @@ class FunctionServer:
             raise_as_failure(error)
             raise
 
-    def _forgo(self, message: ReceivedMessage) -> None:
+    def _release_reservation(self, message: ReceivedMessage) -> None:
         """Release any concurrency slot reserved for ``message``. Call this when the function will not be run."""
         if self.slots is not None:
             self.slots.forgo(message)
 
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise ``error`` as an ``ExpectedError`` if its type is listed in ``raises`` and the caller awaits a reply."""
-        is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
-        if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
+        rejects_own_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
+        is_expected = isinstance(error, self.raises) and not rejects_own_arguments
+        if is_expected and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
 
     def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], PlainCall | None]:
+        """Bind the function to its arguments. Also returns the state behind its ``Context``, if it takes one."""
         if not self.signature.takes_context:
             return partial(self._function, **arguments), None
         call = PlainCall(message, self.threads, self.step_threads, self.raises)
@@ -312,6 +331,7 @@ class FunctionServer:
         self.history.remove_sampled_queue(self)
 
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
+        """Run a call that needs a concurrency slot, a context or middleware."""
         call, context = self._bound(message, arguments)
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
@@ -331,9 +351,11 @@ class FunctionServer:
         return self.threads.call(call, None if slot is None else slot.shared())
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
+        """Run a streaming function, and yield its encoded items. In JSON, each item is one line."""
         call, context = self._bound(message, arguments)
         write = self.signature.write_reply
         as_json = is_json(message.payload)
+        # A stream that resumes on this worker skips the items that its caller already has.
         skipped = message.offset
         began = self._clock()
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
@@ -343,8 +365,10 @@ class FunctionServer:
                     async for item in items:
                         if skipped:
                             skipped -= 1
+                        elif as_json:
+                            yield write(item, message.payload) + b"\n"
                         else:
-                            yield write(item, message.payload) + b"\n" if as_json else write(item, message.payload)
+                            yield write(item, message.payload)
                 except (asyncio.CancelledError, GeneratorExit):
                     if context is not None:
                         context.stop()
@@ -362,13 +386,13 @@ class FunctionServer:
         self, message: ReceivedMessage, call: Callable[[], Any], slot: _CallSlot | None
     ) -> AsyncGenerator[Any]:
         def items_of(call: Callable[[], Any]) -> AsyncGenerator[Any]:
-            return call() if self._yields_async else self._source(call, slot)
+            return call() if self._yields_async else self._iterate_items(call, slot)
 
         if self._middleware is None:
             return items_of(call)
         return self._middleware.stream(self._describe(message), call, items_of, is_plain=self._is_plain)
 
-    async def _source(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
+    async def _iterate_items(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
         """Yield the items of a streaming function that is not an async generator.
 
         All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
@@ -384,7 +408,11 @@ class FunctionServer:
                     yield item
                 return
             items = outcome_of(*await thread.run(partial(iter, items)))
-            while (item := outcome_of(*await thread.run(partial(next, items, _END)))) is not _END:
+            next_item = partial(next, items, _END)
+            while True:
+                item = outcome_of(*await thread.run(next_item))
+                if item is _END:
+                    break
                 yield item
         finally:
             if inspect.isgenerator(items):
@@ -393,7 +421,7 @@ class FunctionServer:
             if inspect.isasyncgen(items):
                 await items.aclose()
 
-    async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
+    async def _collect_items(self, items: AsyncGenerator[bytes]) -> bytes:
         """Collect a stream's items into one MessagePack array, for a caller that expects a single reply."""
         parts = []
         size = 0
@@ -440,6 +468,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
             self.outcome = None, error
 
     def __call__(self) -> None:
+        """Pass the outcome to the mailbox. The thread pool calls this on the event loop, after ``run``."""
         self.has_ended = True
         work = self.work
         if work is not None:
@@ -481,6 +510,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         return self.context.run(self.server.reply_with, result, self.message, self.began)
 
     async def _await_result(self, awaitable: Awaitable[object]) -> bytes:
+        # Continue with the call's context variables in the current task.
         for variable, value in self.context.items():
             variable.set(value)
         try:

@@ -109,7 +109,7 @@ class FunctionService:
         health: HealthCheck | None,
         middleware: Iterable[Middleware] = (),
     ) -> Agent:
-        """See ``AgentNetwork.serve``."""
+        """Register an agent that serves a function, and start its job worker if it is durable. Returns the agent."""
         node = self.node()
         options = _options_for_serving(function)
         options = options._replace(
@@ -117,6 +117,7 @@ class FunctionService:
             concurrency=options.concurrency if concurrency is None else concurrency,
         )
         check_function_options(options)
+
         chain = MiddlewareChain.of(middleware)
         server = FunctionServer(function, options, node.plane.runtime, self.reference.network, chain)
         if server.name in ("", "<lambda>", "__call__"):
@@ -124,17 +125,8 @@ class FunctionService:
         settings = self.jobs.checked_settings(options, server) if server.is_durable else None
         if options.name is None:
             self._check_namesakes(server, function)
-        namesakes = node.registry.agents(capability=server.name)
-        others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
-        if server.name == ECHO:  # The built-in agents yield to the function.
-            others = [agent for agent in others if not is_builtin_echo(agent.agent_id, agent.node_id)]
-        if others:
-            logger.warning(
-                "agent %d is not a function, but has the capability %r, so it will also receive calls to the function "
-                "of that name: rename one of them",
-                others[0].agent_id,
-                server.name,
-            )
+        self._warn_of_other_agents(server.name)
+
         # The agent's limit is higher than the function's, because calls that wait for a slot count as handlers.
         handlers = node.config.handler_concurrency + (options.concurrency or 0)
         agent = node.agent_manager.register(
@@ -145,11 +137,8 @@ class FunctionService:
             node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
         if server.slots is not None:
             node.agent_manager.slot_server.add(agent.agent_id, server.slots)
-        # Drop the servers whose agents have been closed.
-        for closed in [other for other, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
-            closed.close()
-            del self._servers[closed]
-            del self._origins[closed]
+
+        self._drop_closed_servers()
         self._servers[server] = agent
         self._origins[server] = origin_of(function)
         if settings is not None:
@@ -158,7 +147,7 @@ class FunctionService:
         return agent
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> ActorHost:
-        """See ``AgentNetwork.serve``."""
+        """Start serving all methods of an actor class."""
         # ``load`` imports the module faster than the statement below would.
         load("zmesh.functions.actors.host")
         from zmesh.functions.actors.host import ActorHost
@@ -170,6 +159,29 @@ class FunctionService:
         self.reference.note_serving()
         return host
 
+    def _drop_closed_servers(self) -> None:
+        """Close and forget the servers whose agents have been closed."""
+        mailboxes = self.node().plane.mailboxes
+        closed = [server for server, agent in self._servers.items() if agent.agent_id not in mailboxes]
+        for server in closed:
+            server.close()
+            del self._servers[server]
+            del self._origins[server]
+
+    def _warn_of_other_agents(self, name: str) -> None:
+        """Warn if an agent that is not a function has the function's name as a capability."""
+        namesakes = self.node().registry.agents(capability=name)
+        others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
+        if name == ECHO:  # The built-in agents yield to the function.
+            others = [agent for agent in others if not is_builtin_echo(agent.agent_id, agent.node_id)]
+        if others:
+            logger.warning(
+                "agent %d is not a function, but has the capability %r, so it will also receive calls to the function "
+                "of that name: rename one of them",
+                others[0].agent_id,
+                name,
+            )
+
     def _check_namesakes(self, server: FunctionServer, function: object) -> None:
         """Detect two functions with the same name, which would share their calls and jobs.
 
@@ -179,7 +191,8 @@ class FunctionService:
         origin = origin_of(function)
         mailboxes = self.node().plane.mailboxes
         for other, agent in self._servers.items():
-            if other.name != server.name or self._origins[other] == origin or agent.agent_id not in mailboxes:
+            is_namesake = other.name == server.name and self._origins[other] != origin
+            if not is_namesake or agent.agent_id not in mailboxes:
                 continue
             are_durable = server.is_durable and other.is_durable
             problem = (

@@ -89,23 +89,30 @@ class Signature:
     """
 
     def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
-        """Raises ``UsageError``, which names the parameter that cannot be sent."""
+        """Inspect a function. Raises ``UsageError``, which names the parameter that cannot be sent."""
         # The layers are the function's decorators and partials, from the outermost to the function itself.
         layers = list(layers_of(function))
         self.name: str = name or next((layer.__name__ for layer in layers if hasattr(layer, "__name__")), "")
-        self.text = next(
-            filter(None, (inspect.getdoc(layer) for layer in layers if not isinstance(layer, partial))), ""
-        )
+        docstrings = (inspect.getdoc(layer) for layer in layers if not isinstance(layer, partial))
+        self.text = next(filter(None, docstrings), "")
         try:
             declared = declared_signature(function)
         except (TypeError, ValueError, NameError) as error:
             raise UsageError(f"cannot read the signature of {function!r:.100}: {error}") from None
 
+        self._init_parameters(function, declared, innermost=layers[-1])
+        self._namespace = _namespace_of(layers[-1])
+        self._init_arguments_codec()
+        self._init_result(declared, layers)
+
+    def _init_parameters(self, function: Callable[..., Any], declared: inspect.Signature, innermost: object) -> None:
+        """Work out the parameters that callers see: without the context, and with ``key`` for an actor's method."""
         parameters = list(declared.parameters.values())
         hints = {
-            parameter.name: _hint(parameter.annotation, layers[-1], self.name, f"parameter {parameter.name}")
+            parameter.name: _hint(parameter.annotation, innermost, self.name, f"parameter {parameter.name}")
             for parameter in parameters
         }
+
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
         self.context_class: type = ContextParameter
         if self.takes_context:
@@ -118,7 +125,7 @@ class Signature:
             hints["key"] = Annotated[str, "The key that selects the actor. Each key has its own state."]
         for index, parameter in enumerate(parameters):
             parameters[index], hints[parameter.name] = _without_field(parameter, hints[parameter.name])
-        # The parameters that callers see, which exclude the context.
+
         self.parameters = tuple(parameters)
         self.hints = hints
         self.names = tuple(parameter.name for parameter in parameters)
@@ -128,10 +135,12 @@ class Signature:
         self._defaults = {
             parameter.name: parameter.default for parameter in parameters if parameter.default is not _EMPTY
         }
-        self._namespace = _namespace_of(layers[-1])
+
+    def _init_arguments_codec(self) -> None:
+        """Generate a ``Struct`` with one field for each parameter, and create its reader and writer."""
         fields = [
-            (parameter.name, self._type_of(parameter, hints[parameter.name]), _default(parameter))
-            for parameter in parameters
+            (parameter.name, self._type_of(parameter, self.hints[parameter.name]), _default(parameter))
+            for parameter in self.parameters
         ]
         self._struct = msgspec.defstruct(
             "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
@@ -142,6 +151,8 @@ class Signature:
         self._arguments_writer = Writer(arguments.as_typed_dict())
         self._write_arguments = self._arguments_writer.quickly
 
+    def _init_result(self, declared: inspect.Signature, layers: Sequence[Any]) -> None:
+        """Decide whether the function is a stream, and create the reader and writer of its result or of its items."""
         result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
         self._returns = result
         stream = _without_metadata(result)
@@ -151,6 +162,7 @@ class Signature:
         if returns in _STREAMS:
             item_types = typing.get_args(stream)
             result = item_types[0] if item_types else Any
+
         result_type = _resolved(result, self._namespace, self.name, "the result")
         self.result = Reader(result_type)
         self._result_writer = Writer(result_type)
@@ -208,6 +220,8 @@ class Signature:
             named = {names[0]: args[0], **kwargs}
         else:
             named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # a keyword doubles the time
+
+        # If an argument has got lost, it was given twice, or there were too many.
         if len(named) != count + len(kwargs):
             for name in self._by_position[: len(args)]:
                 if name in kwargs:
@@ -254,6 +268,8 @@ class Signature:
         except Mismatch as error:
             path = error.path
             problem = error.problem
+
+        # The arguments are invalid. Add advice for the common mistakes.
         is_unknown = problem == UNKNOWN
         if not path:
             problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
@@ -318,7 +334,7 @@ class Signature:
         return data
 
     def has_untyped_json(self, result: object) -> bool:
-        """See ``Writer.has_untyped_json``."""
+        """Whether it is certain that the return annotation has no influence on the JSON of this result."""
         return self._result_writer.has_untyped_json(result)
 
     def describe(self) -> FunctionInfo:
@@ -408,6 +424,7 @@ def _without_metadata(hint: Any) -> Any:
 
 
 def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
+    """Evaluate an annotation in the function's namespace. ``name`` and ``what`` are for the ``UsageError``."""
     if annotation is _EMPTY:
         return Any
     try:

@@ -5,6 +5,13 @@ in the job.
 
 A job resumes by *replay*: its function runs again from the top, and each step that has a recorded result returns that
 result. Calls are compared by the *canonical form* of their arguments, an encoding that is the same in every process.
+
+A step offers the replay several keys, which ``jobs/replay/matching.py`` uses:
+
+- ``identity`` is the main key: the function with its arguments, or else the id.
+- ``spelling`` is the fallback if a deploy has changed a default or the name of a parameter.
+- ``fingerprint`` and ``checksums`` tell apart calls that have the same id, exactly and approximately.
+- ``legacy_identity`` finds the results that an older zmesh has stored.
 """
 
 from __future__ import annotations
@@ -126,6 +133,7 @@ class Step:
             if inspect.iscoroutine(work):
                 work.close()
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
+
         self.call = partial(work, *args, **kwargs)
         # Most work can be skipped for scalar arguments, because none of them is a context, and none can change.
         self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
@@ -141,6 +149,9 @@ class Step:
         self._at_call: ContentsCheckpoint | None = None
         # The same checkpoint afterwards, if the step has got copies of any arguments.
         self._with_copies: ContentsCheckpoint | None = None
+
+        # ``name`` is shown in the job's list of steps. ``label`` is the qualified name that identifies the function.
+        # ``is_plain`` says that the function is not async, and so runs in a thread.
         if isinstance(work, RemoteFunction):
             self.name = work.name
             self.label = f"remote({work.name})" if work._key is None else f"remote({work.name}, key={work._key!a})"
@@ -162,6 +173,7 @@ class Step:
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             # A method's label depends on the class of its instance, so the cached one does not apply.
             self.label = qualified_name(work) if isinstance(work, MethodType) else label
+
         self._name_arguments()
         if is_wrapped:
             self._reader = self._reader.keeping_classes
@@ -216,12 +228,17 @@ class Step:
         """
         if self.id is None:
             return checksums_of(self._named)
+
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
-        checksums = {"the actor": plain_checksum("actor", work._key if isinstance(work, RemoteFunction) else None)}
+        actor_key = work._key if isinstance(work, RemoteFunction) else None
+        checksums = {"the actor": plain_checksum("actor", actor_key)}
+        # Users choose an id because the arguments have random ids, so those must not count anywhere.
         checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
         # A wrapped function without arguments is not identified by its closure, which may hold a counter.
-        data = self._data if self.call.args or self.call.keywords or not self.binding else []
+        is_wrapped = self.binding > 0
+        has_arguments = bool(self.call.args or self.call.keywords)
+        data = [] if is_wrapped and not has_arguments else self._serializable_arguments
 
         def sort_key(argument: tuple[str, Any, bytes]) -> str:
             name, _, _ = argument
@@ -231,7 +248,6 @@ class Step:
             if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
                 is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
                 is_ignored = is_large or is_in_use(value)
-                # Users choose an id because the arguments have random ids, so those must not count anywhere.
                 key = positions.get(name, name)
                 checksums[name] = WILDCARD if is_ignored else checksum(key, value, name)
         return checksums
@@ -260,10 +276,10 @@ class Step:
     @property
     def fingerprint(self) -> bytes:
         """What tells apart concurrent steps with one id."""
-        return b"" if self.id is None else b"".join(form for _, _, form in self._data)
+        return b"" if self.id is None else b"".join(form for _, _, form in self._serializable_arguments)
 
     @cached_property
-    def _data(self) -> list[tuple[str, Any, bytes]]:
+    def _serializable_arguments(self) -> list[tuple[str, Any, bytes]]:
         """The (name, value, canonical form) of each serializable argument.
 
         For a function that is called without arguments, such as a lambda, its defaults and closure variables are used
@@ -303,6 +319,8 @@ class Step:
         """
         if self._is_remote or self._has_only_scalars:
             return {}
+
+        # Key each argument by its position, even if it was passed by keyword. A step with an id uses the names instead.
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
         for name, value in self.call.keywords.items():

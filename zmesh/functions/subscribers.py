@@ -73,19 +73,24 @@ class SubscriberServer:
             raise UsageError(f"{self.name} has both @zmesh.function and @zmesh.subscriber: define two functions")
         if len(signature.names) != 1:
             raise UsageError(f"the subscriber {self.name} must take one value, after an optional zmesh.Context")
+
+        # The parameter is either the event's value, or an ``Event[T]`` with a value of the type T.
         self._parameter = signature.names[0]
         kind = signature.hints[self._parameter]
         self._takes_event = (typing.get_origin(kind) or kind) is Event
-        self._reader = reader_of((*typing.get_args(kind), Any)[0] if self._takes_event else kind)
+        self._reader = reader_of(_value_type_of(kind) if self._takes_event else kind)
+
         self._function = function
         self._is_plain = not is_coroutine_function(function)
         self._network = network
         self._context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
+        # On the fast path, ``_handle`` awaits the function directly, without ``_call``.
         self._is_direct = not self._is_plain and self._middleware is None and _takes_by_position(function, signature)
         self._node = node
         self._handover = handover
         self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
+        # This is true if the next ``Event`` follows a gap.
         self._has_gap = False
         self._has_started = False
 
@@ -96,6 +101,7 @@ class SubscriberServer:
         check_function_options(FunctionOptions(self.name, concurrency))
         if subscription.newest and concurrency != 1:
             raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
+
         runtime = self._node.plane.runtime
         self._threads = ThreadPool(
             runtime.loop, self.name, concurrency + DEFAULT_THREADS, self._network, runtime.incidents
@@ -112,7 +118,10 @@ class SubscriberServer:
             concurrency=concurrency,
         )
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
-        if self._is_plain and concurrency == 1 and self._context is None and self._middleware is None:
+
+        # A plain function that handles one event at a time can get several in one trip to its thread.
+        needs_setup_per_event = self._context is not None or self._middleware is not None
+        if self._is_plain and concurrency == 1 and not needs_setup_per_event:
             self._mailbox.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
@@ -129,7 +138,9 @@ class SubscriberServer:
     def _qualified_name(self) -> str:
         """The name by which the next version of this subscriber is recognized, if its pattern has changed."""
         module = getattr(self._function, "__module__", "")
-        return f"{Path(sys.argv[0]).name if module == '__main__' else module}:{self.name}"[-255:]
+        if module == "__main__":
+            module = Path(sys.argv[0]).name
+        return f"{module}:{self.name}"[-255:]
 
     def _report_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
@@ -142,14 +153,19 @@ class SubscriberServer:
         while self._gaps and self._gaps[0] <= self._mailbox.position:
             self._gaps.popleft()
             self._has_gap = True
+
+        # Skip messages that are not events. During a handover, also skip the events that belong to the other process.
         handover = self._handover
         topic = message.group
         if topic is None or (handover is not None and (handover.is_repeat(message) or handover.set_aside(message))):
             return
+
+        # The first event may arrive before the startup code of the subscriber's object has finished.
         while not self._has_started and self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
         self._has_started = True
+
         argument = self._argument(message, topic)
         function = self._function
         invocation = None
@@ -176,7 +192,9 @@ class SubscriberServer:
         if self._middleware is not None:
             info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
             return self._middleware.run(info, call, self._threads.call if self._is_plain else None)
-        if following and not self._gaps and not (self._handover and self._handover.kept is not None):
+        # A batch would bypass ``_handle``, which reports gaps, and sets events aside during a handover.
+        is_setting_aside = self._handover is not None and self._handover.kept is not None
+        if following and not self._gaps and not is_setting_aside:
             call = partial(self._call_each, call, following)
         return self._threads.call(call) if self._is_plain else call()
 
@@ -189,7 +207,8 @@ class SubscriberServer:
                 message = following.popleft()
             except IndexError:
                 break
-            if (topic := message.group) is not None and not (handover and handover.is_repeat(message)):
+            topic = message.group
+            if topic is not None and not (handover and handover.is_repeat(message)):
                 result = copy_context().run(self._function, **{self._parameter: self._argument(message, topic)})
         return result
 
@@ -203,10 +222,16 @@ class SubscriberServer:
         if not self._takes_event:
             return value
         durable_id = message.message_id if message.is_durable else ""
-        source = message.sender_node or "", message.timestamp
-        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, *source)
+        sender = message.sender_node or ""
+        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, sender, message.timestamp)
         self._has_gap = False
         return event
+
+
+def _value_type_of(event_annotation: Any) -> Any:
+    """Return ``T`` for ``Event[T]``, and ``Any`` for a bare ``Event``."""
+    arguments = typing.get_args(event_annotation)
+    return arguments[0] if arguments else Any
 
 
 def _takes_by_position(function: Callable[..., Any], signature: Signature) -> bool:
@@ -216,14 +241,20 @@ def _takes_by_position(function: Callable[..., Any], signature: Signature) -> bo
         return False
     code = unbound.__code__
     # Skip ``self`` and the context, if present. The only remaining positional parameter must be the event.
-    return code.co_varnames[(unbound is not function) + signature.takes_context : code.co_argcount] == signature.names
+    positional = code.co_varnames[: code.co_argcount]
+    if unbound is not function:
+        positional = positional[1:]
+    if signature.takes_context:
+        positional = positional[1:]
+    return positional == signature.names
 
 
 async def serve_subscribers_of_actor(cls: Any, network: Any) -> list[Agent]:
     """Subscribe the methods of an actor. One that cannot be served only gets a warning, as in earlier versions."""
     agents = []
     for name in dir(cls):
-        if (options := subscriber_options_of(inspect.getattr_static(cls, name, None))) is not None:
+        options = subscriber_options_of(inspect.getattr_static(cls, name, None))
+        if options is not None:
             try:
                 agents.append(await network.serve(_forwarder(cls, getattr(cls, name), options, network)))
             except NetworkError as error:
@@ -239,11 +270,13 @@ def _forwarder(cls: type, method: Any, options: SubscriberOptions, network: Any)
     signature = Signature(MethodType(method, cls)) if is_decorated(method) and options.subscription.queue else None
     if signature is None or len(signature.names) != 2:  # The second name is ``key``.
         raise UsageError("in an actor, it needs @zmesh.function, queue= and one parameter for the event")
-    kind = signature.hints[signature.names[0]]
+    parameter, _ = signature.names
+    kind = signature.hints[parameter]
     takes_event = (typing.get_origin(kind) or kind) is Event
 
     async def forward(event: Event[Any]) -> None:
-        await network.remote(method, key=event.key)(**{signature.names[0]: event if takes_event else event.value})
+        argument = event if takes_event else event.value
+        await network.remote(method, key=event.key)(**{parameter: argument})
 
     forward.__name__ = forward.__qualname__ = f"{cls.__name__}.{method.__name__}"
     forward.__annotations__["event"] = kind if takes_event else Event[kind]  # type: ignore[valid-type]  # known only at run time

@@ -299,8 +299,11 @@ class ThreadPool:
         self._wake()
 
     def _wake(self) -> None:
+        """Wake an idle thread or start a new one, unless a thread is already on its way to the queue."""
         with self._lock:
-            if self._is_waking or not self._calls or not (self._idle or self._thread_count < self._limit):
+            needs_thread = not self._is_waking and bool(self._calls)
+            has_capacity = bool(self._idle) or self._thread_count < self._limit
+            if not (needs_thread and has_capacity):
                 return
             self._is_waking = True
             if self._idle:

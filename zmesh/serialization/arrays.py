@@ -1,6 +1,9 @@
 """Serializes numpy arrays. numpy is used only if the program has imported it.
 
 In MessagePack an array is the map ``{dtype, shape, data}``, and is read without a copy. In JSON it is nested lists.
+
+numpy's ``dtype.kind`` is one letter: "b" for booleans, "i" and "u" for signed and unsigned integers, "f" for floats,
+"c" for complex numbers, "m" for durations, "M" for datetimes, "S" for bytes, and "U" for strings.
 """
 
 from __future__ import annotations
@@ -77,6 +80,7 @@ def is_array_type(cls: object) -> bool:
 
 def scalar_type_of(annotation: object) -> Any:
     """Return the item type of an annotation, such as ``float32`` for ``NDArray[float32]``, or None if it has none."""
+    # ``NDArray[float32]`` is short for ``ndarray[SHAPE, dtype[float32]]``.
     for dtype in typing.get_args(annotation)[1:]:
         for scalar in typing.get_args(dtype):
             scalar = typing.get_origin(scalar) or scalar
@@ -137,6 +141,8 @@ def read_array(value: Any, scalar_type: Any = None) -> Any:
         raise Mismatch("", str(error)) from None
     if scalar_type is None or numpy.issubdtype(array.dtype, scalar_type):
         return array
+
+    # The array has another item type than the declared one. Convert it, but only if nothing is lost.
     refusal = f"expected an array of {scalar_type.__name__}, got one of {array.dtype}"
     is_number = scalar_type in numpy.sctypeDict.values() and numpy.dtype(scalar_type).kind in "iufc"
     if not (is_number and numpy.can_cast(array.dtype, scalar_type)):
@@ -193,14 +199,17 @@ def is_exact_as_float(number: int, *, is_json: bool) -> bool:
         rounded = float(number)
     except OverflowError:
         return False
-    if rounded == number or not is_json:
-        return rounded == number
+    if rounded == number:
+        return True
+    if not is_json:
+        return False
     import decimal
 
     return decimal.Decimal(repr(rounded)) == number
 
 
 def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
+    """Build an array from nested lists. Raises ``Mismatch`` wherever numpy would change a value silently."""
     numpy = sys.modules["numpy"]
     expected = f"expected an array of {'numbers' if scalar_type is None else scalar_type.__name__}"
     try:
@@ -212,9 +221,13 @@ def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
     item_types = set(map(type, items))
     if list in item_types:
         raise Mismatch("", f"{expected}, got rows of different shapes")
+
     dtype = _dtype_for(item_types, scalar_type)
-    if wrong := sorted(cls.__name__ for cls in item_types - _ITEM_TYPES.get(dtype.kind, _NUMBERS)):
+    allowed_types = _ITEM_TYPES.get(dtype.kind, _NUMBERS)
+    wrong = sorted(cls.__name__ for cls in item_types - allowed_types)
+    if wrong:
         raise Mismatch("", f"{expected}, got one with a `{wrong[0]}`")
+
     try:
         _check_items(items, dtype)
         with numpy.errstate(over="ignore"):

@@ -65,7 +65,8 @@ def set_class_defaults(kind: Type, value: object) -> None:
 
 def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> None:
     """Check an instance against the constraints that pydantic ignores, or against all. Raises ``Mismatch``."""
-    if graph.CONSTRAINTS not in kind.traits and not (all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits):
+    checks_for_pydantic = all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits
+    if graph.CONSTRAINTS not in kind.traits and not checks_for_pydantic:
         return
     if isinstance(kind, Wrapper):
         if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and all_of_them):
@@ -100,7 +101,8 @@ def check_finite(kind: Type, value: Any) -> None:
     if graph.FLOATS not in core.traits and graph.ARRAYS not in core.traits:
         return
     if isinstance(core, Array):
-        if core.is_class_of(value) and value.dtype.kind == "f" and sys.modules["numpy"].isinf(value).any():
+        is_float_array = core.is_class_of(value) and value.dtype.kind == "f"
+        if is_float_array and sys.modules["numpy"].isinf(value).any():
             raise Mismatch("", "JSON cannot hold the infinite numbers in this array")
     elif isinstance(value, float):
         if math.isinf(value) or (math.isnan(value) and "null" not in core.shapes):
@@ -109,6 +111,7 @@ def check_finite(kind: Type, value: Any) -> None:
         member = member_for(core, value)
         if member is not None:
             check_finite(member, value)
+    # A pydantic model can be configured to write such floats as strings, which loses nothing.
     elif getattr(value, "model_config", {}).get("ser_json_inf_nan") != "strings":
         _check_parts(core, value, check_finite)
 

@@ -6,6 +6,9 @@ of these classes that it has loaded. ``Animal`` is called the *declared* class.
 
 A name is only ever compared with a declared class and its loaded subclasses. Nothing is imported or looked up in a
 module, so a sender cannot make the receiver build a class that its annotation does not allow.
+
+Two classes are *twins* if they are encoded alike, such as ``Cat(name)`` and ``Dog(name)``. A receiver of ``Cat | Dog``
+cannot tell twins apart by their fields, so the sender names them too.
 """
 
 from __future__ import annotations
@@ -24,9 +27,12 @@ from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, field_names
 MAX_CLASS_NAMES: Final = 32
 # A warning names at most this many fields.
 MAX_SHOWN_FIELDS: Final = 50
+# These bases are left out of lineages, because all classes of their library have them.
 _FRAMEWORK_BASES: Final = ("msgspec:Struct", "pydantic.main:BaseModel")
-_SCRIPTS: Final = ("__main__", "__mp_main__")
-# The ``lineage`` of each class in a sender's type.
+# A program's main script has one of these module names. The second is used in a child of ``multiprocessing``.
+_MAIN_MODULES: Final = ("__main__", "__mp_main__")
+
+# This describes the type that a sender has declared, such as ``Cat | Dog``, by the ``lineage`` of each of its classes.
 Members = Iterable[list[str]]
 
 
@@ -41,18 +47,29 @@ def is_framework_base(cls: type) -> bool:
 
 @lru_cache(CACHED_TYPES)
 def lineage(cls: Any) -> tuple[str, ...]:
-    """The full names of a class and of its bases that can be an annotation, the nearest first."""
-    bases = [base for base in cls.__mro__[1:] if field_names(base) is not None or hasattr(base, "_fields")]
-    own_bases = [base for base in bases if not is_framework_base(base)]
-    return tuple(dict.fromkeys(map(full_name, [cls, *own_bases])))[:MAX_CLASS_NAMES]
+    """Return the full names of a class and of its bases that have fields, the nearest first."""
+    names = [full_name(cls)]
+    for base in cls.__mro__[1:]:
+        has_fields = field_names(base) is not None or hasattr(base, "_fields")
+        if has_fields and not is_framework_base(base):
+            names.append(full_name(base))
+    # A generic model appears twice: as ``Page[int]``, and as its base ``Page``.
+    unique_names = tuple(dict.fromkeys(names))
+    return unique_names[:MAX_CLASS_NAMES]
 
 
 def names_in(data: dict[Any, Any]) -> list[str]:
-    """The classes that a map names, the most specific first. Version 0.5.0 and JSON callers send no modules."""
+    """Return the class names in an encoded instance, the most specific first.
+
+    ``CLASS_KEY`` normally holds a short name, the lineage, and the undeclared fields, as in
+    ``["Animal", "zoo:Dog", "zoo:Animal", ".breed"]``. The result is then the lineage. Version 0.5.0 and JSON callers
+    send only short names, which are returned instead.
+    """
     given = data.get(CLASS_KEY)
     entries = given[: MAX_CLASS_NAMES + 1] if isinstance(given, list) else [given]
     names = [entry for entry in entries if isinstance(entry, str) and not entry.startswith(UNDECLARED)]
-    return [name for name in names if ":" in name] or names
+    full_names = [name for name in names if ":" in name]
+    return full_names or names
 
 
 def has_name(cls: type, name: str) -> bool:
@@ -63,7 +80,7 @@ def has_name(cls: type, name: str) -> bool:
 
 
 def family(base: type) -> list[type]:
-    """A class and its loaded subclasses, at any depth."""
+    """Return a class and its loaded subclasses, at any depth."""
     found = [base]
     seen = {id(base)}
     # The list grows while it is traversed.
@@ -76,30 +93,40 @@ def family(base: type) -> list[type]:
 
 
 def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | None:
-    """The first named class that is the declared one or a loaded subclass, with the position of its name.
+    """Choose the class to build for a received lineage. Returns the class and its index in ``names``, or None.
+
+    The choice is the first name that stands for the declared class, or for one of its loaded subclasses.
 
     A name normally has to match with its module. The module is ignored in two cases: if either side defines the class
-    in its main script, and if the sender has the declared class itself in another module (``has_moved``).
+    in its main script, and if the sender has the declared class itself in another module.
     """
     names = list(names)
     declared = generic_origin(declared)
-    # A later class replaces an earlier one of its name: ``slots=True`` and reloading both leave the old one behind.
-    loaded = {full_name(cls): generic_origin(cls) for cls in family(declared)} | {full_name(declared): declared}
-    has_moved = full_name(declared) not in names and not is_framework_base(declared)
+    # Two classes can have one name, because ``dataclass(slots=True)`` and reloading a module both leave an old class
+    # behind. The later one wins, except over the declared class.
+    loaded = {full_name(cls): generic_origin(cls) for cls in family(declared)}
+    loaded[full_name(declared)] = declared
+    declared_has_moved = full_name(declared) not in names and not is_framework_base(declared)
+
     for position, name in enumerate(names):
         if name in loaded:
             return loaded[name], position
+
+        # There is no exact match, so look for a class with the same name in another module.
         module, _, qualified_name = name.rpartition(":")
         if module:
-            namesakes = [cls for cls in loaded.values() if cls.__qualname__ == qualified_name]
+            candidates = [cls for cls in loaded.values() if cls.__qualname__ == qualified_name]
         else:
-            namesakes = [cls for cls in loaded.values() if cls.__name__ == qualified_name]
-        if not (has_moved or module in _SCRIPTS):
-            namesakes = [cls for cls in namesakes if cls.__module__ in _SCRIPTS]
-        if len(namesakes) == 1:
-            return namesakes[0], position
-        if has_moved and has_name(declared, name):
+            candidates = [cls for cls in loaded.values() if cls.__name__ == qualified_name]
+        accepts_any_module = declared_has_moved or module in _MAIN_MODULES
+        if not accepts_any_module:
+            candidates = [cls for cls in candidates if cls.__module__ in _MAIN_MODULES]
+        if len(candidates) == 1:
+            return candidates[0], position
+        if declared_has_moved and has_name(declared, name):
             return declared, position
+
+    # A lineage omits a base such as ``BaseModel``, which would come after its last name.
     if names and is_framework_base(declared):
         return declared, len(names)
     return None
@@ -117,7 +144,7 @@ def is_other_member(declared: type, names: list[str], members: Members) -> bool:
 
 @lru_cache(CACHED_TYPES)
 def type_of(cls: Any, declared: Record | None = None) -> Type | None:
-    """The type of a class, with the type arguments of its declared base. None if it cannot be received."""
+    """Resolve a class, with the type arguments of its declared base. Returns None if the class is not supported."""
     try:
         return resolve(cls if declared is None else specialized(cls, declared.annotation))
     except (Mismatch, TypeError):
@@ -125,12 +152,13 @@ def type_of(cls: Any, declared: Record | None = None) -> Type | None:
 
 
 def record_of(cls: Any, declared: Record | None = None) -> Record | None:
+    """Like ``type_of``, but return the node that lists the fields of the class, or None if there is none."""
     kind = type_of(cls, declared)
     return kind.core if kind is not None and isinstance(kind.core, Record) else None
 
 
 def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason: str | None = None) -> str:
-    """The warning for an instance that loses its class. By default, the reason is that the class is not loaded."""
+    """Return the warning for an instance that loses its class. The default reason is that the class is not loaded."""
     fields = ", ".join(sorted(map(shown, dropped))[:MAX_SHOWN_FIELDS])
     loss = f"without its fields {fields}" if fields else "with all its fields"
     reason = reason or "this process has not loaded that class. Import its module here to keep the class"
@@ -138,44 +166,59 @@ def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason
 
 
 def warn_of_undeclared_attributes(value: object) -> None:
-    """Warn of attributes that are not sent because they are no fields.
+    """Warn if an instance has attributes that are not sent, because they are not declared as fields.
 
-    A subclass that lacks its base's decorator can set such attributes in its own ``__init__``.
+    That happens if a subclass of a dataclass lacks ``@dataclass``, and sets attributes in its own ``__init__``.
     """
     cls = type(value)
-    if "__init__" not in vars(cls) or vars(cls).keys() & {"__dataclass_fields__", "__attrs_attrs__"}:
+    has_own_init = "__init__" in vars(cls)
+    is_decorated = "__dataclass_fields__" in vars(cls) or "__attrs_attrs__" in vars(cls)
+    if is_decorated or not has_own_init:
         return
-    if dropped := getattr(value, "__dict__", {}).keys() - set(field_names(cls) or ()):
+
+    attributes = getattr(value, "__dict__", {})
+    dropped = attributes.keys() - set(field_names(cls) or ())
+    if dropped:
         warn_once(describe_loss(full_name(cls), cls, dropped, "they are only attributes. Declare them as fields"))
 
 
 def are_twins(one: Record, other: Record) -> bool:
     """Whether the maps of two classes have the same keys, and no tag or ``Literal`` tells them apart."""
-    if any(record.flavor is Flavor.TYPED_DICT or record.is_array or record.is_root for record in (one, other)):
+    for record in (one, other):
+        is_map = not (record.is_array or record.is_root)
+        if not is_map or record.flavor is Flavor.TYPED_DICT:
+            return False
+    if one.cls is other.cls:
         return False
-    return one.cls is not other.cls and one.written_keys == other.written_keys and not one.contradicts(other)
+    return one.written_keys == other.written_keys and not one.contradicts(other)
 
 
 def has_twin(record: Record) -> bool:
-    """Whether another loaded class of the same project is encoded like this one. It looks at every class."""
+    """Whether another loaded class of the same project is encoded like this one.
+
+    This inspects every class in the process, so callers should cache the result.
+    """
     names = {field.name for field in record.fields}
-    project = _project(record.cls)
+    project = _project_of(record.cls)
     for cls in family(object):
-        if _project(cls) != project or full_name(cls) == full_name(record.cls):
+        if _project_of(cls) != project or full_name(cls) == full_name(record.cls):
             continue
         try:
             fields = field_names(cls)
         except Exception:  # noqa: BLE001, S112  # the metaclass of an unrelated class can raise anything
             continue
-        other = record_of(cls) if fields is not None and set(fields) == names else None
+        if fields is None or set(fields) != names:
+            continue
+        other = record_of(cls)
         if other is not None and are_twins(record, other):
             return True
     return False
 
 
-def _project(cls: type) -> str:
-    """The installed package that defines a class, or "" for the program's own modules."""
-    package = str(vars(cls).get("__module__", "builtins")).partition(".")[0]
+def _project_of(cls: type) -> str:
+    """Return the installed package that defines a class, or "" for the program's own modules."""
+    module = str(vars(cls).get("__module__", "builtins"))
+    package, _, _ = module.partition(".")
     if package == "zmesh" or package in sys.stdlib_module_names:
         return package
     path = getattr(sys.modules.get(package), "__file__", None) or ""

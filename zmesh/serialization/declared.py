@@ -30,7 +30,8 @@ Dropped = dict[tuple[type, type], set[Any]]
 def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) -> bool:
     """Whether a value certainly has no undeclared field. The value must not contain itself.
 
-    All values of one part of the type are checked together, so this costs far less than a conversion.
+    All values of one part of the type are checked together, so this costs far less than a conversion. The
+    fields of pydantic models are checked only with ``enters_models``.
     """
     pending: list[graph.Column] = [(kind, (value,))]
     while pending:
@@ -38,7 +39,8 @@ def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) ->
         core = part.core
         if not _is_exact(core, column):
             return False
-        if column and (enters_models or not (isinstance(core, Record) and core.flavor is Flavor.MODEL)):
+        is_model = isinstance(core, Record) and core.flavor is Flavor.MODEL
+        if column and (enters_models or not is_model):
             pending += core.part_columns(column, graph.RECORDS)
     return True
 
@@ -54,7 +56,10 @@ def _is_exact(core: Type, column: Collection[Any]) -> bool:
 
 
 def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True) -> Any:
-    """The value with only its declared fields, and with pydantic's output wherever a type has its own serializer."""
+    """Return the value with only its declared fields. The names of the other fields are added to ``dropped``.
+
+    Wherever a type has its own pydantic serializer, the result has that serializer's output.
+    """
     if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
         return value
     if isinstance(kind, Delegated) and has_own_serializer(kind) and graph.is_instance(kind, value):
@@ -64,6 +69,7 @@ def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True)
                 return kind.adapter.dump_python(value, mode="json", by_alias=True)
             if isinstance(kind.inner, Record):
                 return kind.adapter.dump_python(value, round_trip=True)
+
     if isinstance(kind, Wrapper):
         return as_in_schema(kind.inner, value, dropped, as_json)
     if isinstance(kind, Alternatives):
@@ -71,11 +77,16 @@ def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True)
         return value if member is None else as_in_schema(member, value, dropped, as_json)
     if isinstance(kind, Record):
         return _reduce_record(kind, value, dropped, as_json)
-    is_sequence = isinstance(value, COLLECTIONS) and (
-        isinstance(kind, Container) or (isinstance(kind, FixedTuple) and len(value) == len(kind.items))
-    )
-    convert = partial(as_in_schema, dropped=dropped, as_json=as_json)
-    return with_parts(kind, value, convert) if is_sequence or kind.is_class_of(value) else value
+
+    # Any collection may stand for a sequence, such as a tuple for a declared list.
+    is_collection = isinstance(value, COLLECTIONS)
+    if isinstance(kind, FixedTuple):
+        is_sequence = is_collection and len(value) == len(kind.items)
+    else:
+        is_sequence = is_collection and isinstance(kind, Container)
+    if not (is_sequence or kind.is_class_of(value)):
+        return value
+    return with_parts(kind, value, partial(as_in_schema, dropped=dropped, as_json=as_json))
 
 
 def has_own_serializer(kind: Type) -> bool:
@@ -122,14 +133,16 @@ def _reduce_record(kind: Record, value: Any, dropped: Dropped, as_json: bool) ->
     convert = partial(as_in_schema, dropped=dropped, as_json=as_json)
     if type(value) is kind.cls:
         return with_parts(kind, value, convert)
+
+    # The value has another class than the declared one, so reduce its encoded form.
     data = _as_plain(value, as_json)
     if kind.is_root:
         return convert(kind.fields[0].type, data)
     if kind.is_array and type(data) is list:
+        declared_names = {field.name for field in kind.fields}
+        dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - declared_names
+        # A tag comes first, if there is one. ``map`` stops after the last declared field.
         start = 0 if kind.tag is None else 1
-        dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - {
-            field.name for field in kind.fields
-        }
         return [*data[:start], *map(convert, kind.parts(), data[start:])]
     return _reduce_map(kind, type(value), data, dropped, as_json) if type(data) is dict else value
 
@@ -139,6 +152,7 @@ def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped,
 
     A value of an unrelated class that lacks a required field does not match ``kind`` at all, and keeps all its keys.
     """
+    # Find the type of each declared key. A field may appear under its name, or under one of pydantic's aliases.
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
     keeps_unknown = kind.keeps_unknown
@@ -146,12 +160,16 @@ def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped,
         alias = getattr(model_fields.get(field.name), "serialization_alias", None)
         keys = data.keys() & {field.key, alias, *(path[0] for path in field.aliases)}
         types |= dict.fromkeys(keys, field.type)
-        if field.is_required and not keys and kind.cls not in cls.__mro__:
+        is_missing = field.is_required and not keys
+        if is_missing and kind.cls not in cls.__mro__:
             keeps_unknown = True
+
+    # The tag and a model's computed fields are part of the schema too.
     computed = getattr(kind.cls, "model_computed_fields", {})
     other_keys = {kind.tag_field, *computed, *(info.alias for info in computed.values())}
     kept = [key for key in data if keeps_unknown or key in types or key in other_keys]
     dropped.setdefault((cls, kind.cls), set()).update(data.keys() - kept)
+
     reduced = {}
     for key in kept:
         if key in types:
@@ -172,6 +190,7 @@ def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> 
         undeclared.update(model.model_extra or ())
     undeclared -= kind.written_keys
     dropped.setdefault((cls, kind.cls), set()).update(undeclared - kind.cls.model_fields.keys())
+
     by_alias = as_json or not wire.validates_by_name()
     options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
     serializer = kind.cls.__pydantic_serializer__
@@ -182,6 +201,7 @@ def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> 
         data = serializer.to_python(model, round_trip=True, **options)
     if not overridden:
         return data
+
     dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
     own = dump(model, include=set(overridden))
     if type(data) is dict and type(own) is dict:

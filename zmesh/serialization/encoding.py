@@ -1,7 +1,11 @@
 """``Reader`` and ``Writer``: typed values as MessagePack or JSON.
 
-msgspec does the work wherever it is exact, and the other modules do the rest. Nothing is pickled: the
-receiver's annotations decide which classes can be built: those that they name, and their loaded subclasses.
+Each direction has a fast path and a general one. On the fast path, msgspec encodes or decodes the value in one call.
+The general path handles what msgspec would lose or not check, such as subclasses, UTC offsets and pydantic's metadata:
+see ``sending.py`` and ``loading.py``. The choice depends on the type's *traits*, which say what can occur within it
+(``graph.py``), and on *marks*: byte sequences that reveal a class name or a UTC offset in a payload (``wire.py``).
+
+Nothing is pickled. A receiver builds only the classes that its annotations name, and their loaded subclasses.
 """
 
 from __future__ import annotations
@@ -117,7 +121,8 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
         value = reader.read(payload, as_json=has_json)
     except Mismatch as error:
         raise UsageError(f"cannot deserialize this payload as {name_of(kind)}: {error}") from None
-    if reader.twins and not has_json and not wire.may_contain(payload, wire.CLASS_MARK):
+    may_have_guessed = bool(reader.twins) and not has_json
+    if may_have_guessed and not wire.may_contain(payload, wire.CLASS_MARK):
         warn_of_guesses(reader, value, "send it with pack(value, {0} | {1})")
     return value
 
@@ -154,7 +159,7 @@ def payload_as_json(payload: Payload, encoding: int) -> bytes:
 
 
 def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
-    """Encodes the messages of a pattern, whose peers need not use zmesh. The function raises ``Mismatch``."""
+    """Return the encoder for ``zmesh.patterns``, whose peers need not use zmesh. The encoder raises ``Mismatch``."""
     if as_json:
         return reader.writer.write_declared
     return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
@@ -204,14 +209,17 @@ class Writer:
         self._find_subclass: Callable[[], object] = lambda: any(map(type.__subclasses__, self._classes))
         if len(self._classes) == 1:
             self._find_subclass = partial(type.__subclasses__, self._classes[0])
+
         self._has_typed_dicts = any(
             isinstance(part, Record) and part.flavor is Flavor.TYPED_DICT and part.cls is not dict for part in types
         )
         self._has_serializers = any(map(declared.has_own_serializer, _outside_models(kind)))
         has_times = bool(kind.traits & {graph.TIMES, graph.UNTYPED})
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
+        # This is true if the type has a union in which two members can be encoded alike.
         self._has_overlaps = graph.OVERLAPS in kind.traits
         self._has_clock_times = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
+
         may_name = graph.RECORDS in kind.traits or self._has_overlaps
         # The hot path calls this function to write MessagePack. It raises ``Mismatch`` or ``UNWRITABLE``. After a
         # failure, call ``write`` to get a helpful error.
@@ -230,6 +238,7 @@ class Writer:
                     wire.check_offsets(value)
                 return data
             data = self.write_declared(value, warns=warns)
+            # msgspec writes NaN and infinite floats as null.
             if b"null" in data:
                 checks.check_finite(self._type, value)
         except RecursionError:
@@ -245,6 +254,7 @@ class Writer:
         return bool(self._classes) and (self._has_overlaps or bool(self._find_subclass()))
 
     def _with_names(self, value: object) -> bytes:
+        """Encode a value as MessagePack, with class names only where the receiver needs them."""
         if not (self._has_overlaps or self._find_subclass()):
             data = self._encode(value)
             if not self._has_typed_dicts or declared.is_as_declared(self._type, value):
@@ -303,7 +313,11 @@ class Reader:
     """
 
     def __init__(self, kind: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
-        """With ``keeps_classes``, ``record`` also keeps the classes of instances that the type does not name."""
+        """Prepare the decoders for the type ``kind``.
+
+        ``members`` describes the sender's type, if it is known (see ``classes.is_other_member``). With
+        ``keeps_classes``, ``record`` also keeps the classes of instances that the type does not name.
+        """
         self.type = kind
         self._members = members
         self._keeps_classes = keeps_classes
@@ -315,6 +329,8 @@ class Reader:
             self._marks.append(wire.CLASS_MARK)
         if traits & {graph.TIMES, graph.UNTYPED}:
             self._marks.append(wire.OFFSET_MARK)
+
+        # This is msgspec's decoder for JSON, or None if JSON always needs the loader.
         self._json: Callable[[Payload], Any] | None = None
         # The hot path calls this function to read MessagePack. If it raises ``UNREADABLE``, the caller falls back on
         # ``read``.
@@ -323,10 +339,10 @@ class Reader:
             annotation = Any if isinstance(kind, graph.Untyped) else kind.annotation
             # Where no annotation announces an array, only the loader finds it.
             has_hidden_arrays = graph.UNTYPED in traits or traits >= {graph.PYDANTIC, graph.ARRAYS}
-            self._msgpack = msgspec.msgpack.Decoder(
-                annotation, dec_hook=loading.load_from_msgpack, ext_hook=_decline if has_hidden_arrays else _extension
-            ).decode
-            self.quickly = self._checked_msgpack if self._marks or self._has_floats else self._msgpack
+            ext_hook = _stop_at_extension if has_hidden_arrays else _extension
+            decoder = msgspec.msgpack.Decoder(annotation, dec_hook=loading.load_from_msgpack, ext_hook=ext_hook)
+            self._msgpack = decoder.decode
+            self.quickly = self._read_msgpack_checked if self._marks or self._has_floats else self._msgpack
             # Decimals within a model need the loader, because msgspec's hook would get them as floats.
             if not traits >= {graph.PYDANTIC, graph.DECIMALS}:
                 self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
@@ -344,12 +360,13 @@ class Reader:
             if as_json:
                 payload = wire.as_utf_8(payload)
             try:
-                return self._checked_json(payload) if as_json else self.quickly(payload)
+                return self._read_json_checked(payload) if as_json else self.quickly(payload)
             except msgspec.ValidationError as error:
                 # JSON Schema counts 5.0 as an integer. msgspec refuses it, but the loader accepts it.
                 may_be_whole = as_json and "got `float`" in str(error)
                 if len(payload) > EXPLAINED_BYTES and not may_be_whole:
                     raise _briefly_explained(str(error)) from None
+            # msgspec has refused the value. The loader either accepts it, or raises a more helpful error.
             return self._load(payload, as_json=as_json)
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
@@ -362,11 +379,13 @@ class Reader:
         decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
         return Loader(decoded, self._members).load_whole(self.type, decoded.value)
 
-    def _checked_msgpack(self, payload: Payload) -> Any:
+    def _read_msgpack_checked(self, payload: Payload) -> Any:
+        """Decode with msgspec, but switch to the loader wherever msgspec's result may be inexact."""
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES
         for mark in self._marks:
             # Search for the mark's first byte before the whole mark, because that is ten times as fast.
-            if (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark):
+            has_mark = (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark)
+            if has_mark:
                 return self._load_marked(payload)
         try:
             value = self._msgpack(payload)
@@ -397,7 +416,7 @@ class Reader:
         )
         return value
 
-    def _checked_json(self, payload: Payload) -> Any:
+    def _read_json_checked(self, payload: Payload) -> Any:
         if self._json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
             return self._load(payload, as_json=True)
         value = self._json(payload)
@@ -413,7 +432,8 @@ class Reader:
         A value that is no instance of the type, such as a dict for a dataclass, is converted or refused by ``restore``.
         """
         cls = type(value)
-        is_simple = cls in (type(None), bool, str, float, bytes) or (cls is int and value.bit_length() < 64)  # type: ignore[attr-defined]  # it is an int
+        is_small_int = type(value) is int and value.bit_length() < 64
+        is_simple = is_small_int or cls in (type(None), bool, str, float, bytes)
         if is_simple and graph.PYDANTIC not in self.type.traits:
             return write(value)
         if self._skips_validation(value):
@@ -461,16 +481,16 @@ class Reader:
 
     @cached_property
     def twins(self) -> dict[tuple[Type, type], type]:
-        """For a union and one of its classes, a later class of the union that is encoded alike."""
-        return {
-            (union, one.cls): other.cls
-            for union in graph.all_types(self.type)
-            if isinstance(union, graph.Alternatives) and not union.is_discriminated
-            for one, other in combinations(
-                [member.core for member in union.leaves if isinstance(member.core, Record)], 2
-            )
-            if classes.are_twins(one, other) and not issubclass(other.cls, one.cls)
-        }
+        """The ambiguous classes in this type. Maps (union, class) to a later member that is encoded alike."""
+        found: dict[tuple[Type, type], type] = {}
+        for union in graph.all_types(self.type):
+            if not isinstance(union, graph.Alternatives) or union.is_discriminated:
+                continue
+            records = [member.core for member in union.leaves if isinstance(member.core, Record)]
+            for one, other in combinations(records, 2):
+                if classes.are_twins(one, other) and not issubclass(other.cls, one.cls):
+                    found[union, one.cls] = other.cls
+        return found
 
     @cached_property
     def _snapshots(self) -> Snapshots:
@@ -493,7 +513,7 @@ def _has_maps(kind: Type) -> bool:
     return any("object" in part.shapes and not isinstance(part.core, graph.Array) for part in types)
 
 
-def _decline(_code: int, _view: memoryview) -> NoReturn:
+def _stop_at_extension(_code: int, _view: memoryview) -> NoReturn:
     raise _HasExtension
 
 
@@ -503,7 +523,7 @@ def _extension(code: int, view: memoryview) -> Any:
 
 def _briefly_explained(text: str) -> Mismatch:
     """Convert the text of a msgspec error to a ``Mismatch``, which has the path but does not show the wrong value."""
-    problem, path = (part or "" for part in _ERROR_WITH_PATH.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
+    problem, path = _ERROR_WITH_PATH.fullmatch(text).groups(default="")  # type: ignore[union-attr]  # it matches all
     if field := _FIELD_ERROR.fullmatch(problem):
         kind, name = field.groups()
         return Mismatch(f"{path}.{name:.60}".lstrip("."), MISSING if "missing" in kind else UNKNOWN)
@@ -529,7 +549,7 @@ _UNTYPED: Final = Reader(graph.Untyped(Any, graph.UNTYPED))
 
 
 def read_untyped(payload: bytes) -> Any:
-    """The result of a function that is known by its name alone."""
+    """Decode the result of a function whose return type the caller does not know."""
     try:
         return _UNTYPED.read(payload)
     except Mismatch as error:
@@ -537,7 +557,7 @@ def read_untyped(payload: bytes) -> Any:
 
 
 def as_json(payload: bytes, *, is_json: bool) -> bytes:
-    """A value of an unknown type as JSON in one line. Raises ``Mismatch``."""
+    """Convert an encoded value of an unknown type to one line of JSON. Raises ``Mismatch``."""
     try:
         # Numbers are not converted to floats, so that they keep all their digits.
         if is_json:
@@ -557,7 +577,10 @@ _write_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def write_in_order(value: object) -> bytes:
-    """The bytes that identify a step in the stored formats 3 and 4. They must never change. Raises ``Mismatch``."""
+    """Encode a value with its keys and set members sorted. Raises ``Mismatch``.
+
+    These bytes identify a job's step in the storage formats 3 and 4, so they must never change.
+    """
     try:
         return _write_in_order(value)
     except UNWRITABLE:

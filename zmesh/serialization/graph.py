@@ -261,7 +261,9 @@ class FixedTuple(Type):
         return zip(range(len(value)), self.items, value, strict=False)
 
     def part_columns(self, values: Collection[Any], trait: str) -> Iterator[Column]:
-        for item, column in zip(self.items, zip(*filter(self.is_class_of, values), strict=True), strict=False):
+        tuples = filter(self.is_class_of, values)
+        transposed = zip(*tuples, strict=True)
+        for item, column in zip(self.items, transposed, strict=False):
             if trait in item.traits:
                 yield item, column
 
@@ -296,6 +298,8 @@ class Dictionary(Type):
 
 
 class Flavor(enum.Enum):
+    """The library or construct that defines a ``Record``. ``STRUCT`` is msgspec's, and ``MODEL`` is pydantic's."""
+
     DATACLASS = enum.auto()
     ATTRS = enum.auto()
     STRUCT = enum.auto()
@@ -328,8 +332,10 @@ class Record(Type):
         self.fields: list[RecordField] = []
         config = getattr(cls, "__struct_config__", None)
         extra = cls.model_config.get("extra") if flavor is Flavor.MODEL else None
+        # A tagged ``Struct`` writes ``tag`` under the key ``tag_field``, so that a union can recognize it.
         self.tag_field: str | None = getattr(config, "tag_field", None)
         self.tag: str | int | None = getattr(config, "tag", None)
+        # This is true if the fields are encoded by position, instead of as a map.
         self.is_array: bool = flavor is Flavor.NAMED_TUPLE or getattr(config, "array_like", False)
         self.forbids_unknown: bool = extra == "forbid" or getattr(config, "forbid_unknown_fields", False)
         self.keeps_unknown: bool = extra == "allow"
@@ -554,6 +560,8 @@ def members_for(members: list[Type], value: object) -> list[Type]:
     fitting = [member for member in members if member.is_class_of(value)]
     if len(fitting) < 2:
         return fitting
+
+    # Prefer the nearest class. If several members have it, as ``Box[int] | Box[str]`` do, the contents decide.
     for cls in type(value).__mro__:
         nearest = [member for member in fitting if isinstance(member.core, Record) and member.core.cls is cls]
         if len(nearest) == 1:

@@ -45,7 +45,10 @@ def looks_like_json(text: str) -> bool:
 def first_key(text: str) -> str:
     """The first key of a text that is meant as one JSON object, whether or not it is valid; otherwise ""."""
     found = _OBJECT.match(text, endpos=INSPECTED_CHARS)
-    return "" if found is None or _OTHER_TEXT.match(text) else found[1] or found[2] or ""
+    if found is None or _OTHER_TEXT.match(text):
+        return ""
+    quoted_key, unquoted_key = found.groups()
+    return quoted_key or unquoted_key or ""
 
 
 def describe_json_error(error: Exception, source: str | bytes) -> str:
@@ -58,7 +61,9 @@ def describe_json_error(error: Exception, source: str | bytes) -> str:
         offset = len(data.rstrip())
         problem = "the input is truncated, or a closing quote or bracket is missing"
     else:
-        offset, problem = _cause(data, int(malformed[2]), malformed[1])
+        reported_problem, reported_offset = malformed.groups()
+        offset, problem = _cause(data, int(reported_offset), reported_problem)
+
     before = data[:offset].replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     line = before.count(b"\n") + 1
     column = len(before.rpartition(b"\n")[2].decode(errors="replace")) + 1
@@ -66,7 +71,7 @@ def describe_json_error(error: Exception, source: str | bytes) -> str:
 
 
 def _cause(data: bytes, offset: int, problem: str) -> tuple[int, str]:
-    """The offset of the character to correct, which can precede the one at which msgspec has stopped, and the cause."""
+    """Refine msgspec's report of a common mistake. Returns the offset of the character to correct, and advice."""
     if problem.startswith("trailing comma"):
         return data.rfind(b",", 0, offset), "remove the trailing comma"
     if problem.startswith("invalid") and "escape" in problem:

@@ -2,6 +2,12 @@
 
 This is the general path: for types that msgspec cannot check in full, for payloads that name classes or have UTC
 offsets, and for explaining errors. Each part that msgspec or pydantic can do is still left to them.
+
+*Plain data* is what a decoder returns without a type: dicts, lists and scalars. For the type ``list[Animal]``, the data
+``[{"name": "Rex", "$zmesh_class": ["Animal", "zoo:Dog", "zoo:Animal"]}]`` is loaded as ``[Dog(name="Rex")]``.
+
+Throughout the module, ``kind`` is a node of the declared type. ``graph.py`` explains the nodes, with their *traits*,
+*shapes* and *core*. ``classes.py`` explains class names, and ``unions.py`` ranks the *members* of a union.
 """
 
 from __future__ import annotations
@@ -49,7 +55,9 @@ from zmesh.serialization.wire import CLASS_KEY
 # For a type with one of these traits, even plain data must pass through ``Loader._prepare`` before pydantic sees it.
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
+# This matches a JSON number of a reasonable length.
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
+# This matches the errors for a scalar of the wrong type, which pydantic may be able to convert.
 _COERCIBLE: Final = re.compile(r"expected `[a-z |]+`, got `(?:str|int|float|bool|bytes)`")
 _MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, OverflowError)
 _resolve_cached: Final = lru_cache(CACHED_TYPES)(resolve)
@@ -72,7 +80,7 @@ def _load_for_msgspec(annotation: Any, value: Any, *, is_json: bool) -> Any:
 
 
 def new_instance(record: Record, values: dict[str, Any]) -> Any:
-    """An instance from the values of its fields, with its defaults. As in msgspec, ``__init__`` does not run."""
+    """Build an instance from field values, and fill in defaults. As in msgspec, ``__init__`` does not run."""
     for field in record.fields:
         if field.name not in values:
             if field.is_required:
@@ -82,12 +90,12 @@ def new_instance(record: Record, values: dict[str, Any]) -> Any:
             elif field.default is not msgspec.NODEFAULT:
                 values[field.name] = field.default
     try:
-        return _constructed(record, values)
+        return _construct(record, values)
     except (ValueError, TypeError) as error:
-        raise Mismatch("", _lowered(str(error))) from None
+        raise Mismatch("", _as_problem(str(error))) from None
 
 
-def _constructed(record: Record, values: dict[str, Any]) -> Any:
+def _construct(record: Record, values: dict[str, Any]) -> Any:
     cls = record.cls
     if record.flavor is Flavor.TYPED_DICT:
         return values
@@ -95,6 +103,8 @@ def _constructed(record: Record, values: dict[str, Any]) -> Any:
         return tuple.__new__(cls, [values[field.name] for field in record.fields])
     if record.flavor is Flavor.STRUCT:
         return cls(**values)
+
+    # The class is a dataclass or an attrs class. Do the work of its generated ``__init__``.
     instance = object.__new__(cls)
     if hasattr(instance, "__attrs_pre_init__"):
         instance.__attrs_pre_init__()
@@ -121,40 +131,47 @@ class Loader:
     """
 
     __slots__ = (
+        "_built_instances",
         "_checks_floats",
         "_chosen",
+        "_has_class_names",
         "_has_decimals",
         "_ignored_names",
-        "_instances",
         "_is_declared_only",
         "_is_json",
         "_is_plain",
-        "_losses",
+        "_loss_warnings",
         "_matched_names",
         "_members",
-        "_names_classes",
         "_nearest",
     )
 
     def __init__(self, decoded: wire.Decoded | None = None, members: Members = (), *, is_json: bool = False) -> None:
+        """Create a loader for the payload ``decoded``. msgspec's hooks have no such object, and pass ``is_json``."""
+        # These are the classes in the sender's type, if that is known.
         self._members = members
         self._is_json = decoded.is_json if decoded else is_json
+        # If this is true, a class name in the data selects no subclass.
         self._is_declared_only = decoded.is_declared_only if decoded else is_json
-        self._names_classes = bool(decoded and decoded.names_classes)
+        self._has_class_names = bool(decoded and decoded.names_classes)
         self._has_decimals = bool(decoded and decoded.has_decimals)
-        # Plain data has no class names, decimals or arrays, so msgspec can convert it directly.
-        self._is_plain = not (self._names_classes or self._has_decimals or (decoded and decoded.has_arrays))
+        has_arrays = bool(decoded and decoded.has_arrays)
+        # msgspec can convert the data directly only if it has no class names, decimals or arrays.
+        self._is_plain = not (self._has_class_names or self._has_decimals or has_arrays)
+        # This is true in the second pass of ``load_whole``, which checks each integer that becomes a float.
         self._checks_floats = False
+
         # This caches the chosen type and the loaded value, or the error, by the declared type and the data's ``id``.
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         # How many instances ``_prepare`` has built. Data that contains one cannot be given to pydantic as JSON.
-        self._instances = 0
+        self._built_instances = 0
         # These count the class names in the payload that did and did not fit a declared class, for ``_best_member``.
         self._matched_names = 0
         self._ignored_names = 0
+        # This caches the results of ``classes.nearest_loaded``.
         self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
         # These warnings are logged only if the whole value is accepted.
-        self._losses: list[str] = []
+        self._loss_warnings: list[str] = []
 
     def load_whole(self, kind: Type, value: Any) -> Any:
         """Load a whole payload. If an integer may have been rounded to a float, load it again with exact checks."""
@@ -163,7 +180,7 @@ class Loader:
             self._checks_floats = True
             self._chosen.clear()
             loaded = self._load_or_coerce(kind, value)
-        for loss in self._losses:
+        for loss in self._loss_warnings:
             warn_once(loss)
         return loaded
 
@@ -176,29 +193,35 @@ class Loader:
         try:
             return self._load(kind, value)
         except Mismatch as error:
-            if _COERCIBLE.match(error.problem) and (whole := _whole_for_pydantic(kind)) is not None:
+            whole = _whole_for_pydantic(kind) if _COERCIBLE.match(error.problem) else None
+            if whole is not None:
                 with suppress(Mismatch):
-                    coerced = self._by_pydantic(whole, value)
+                    coerced = self._load_with_pydantic(whole, value)
                     # pydantic leaves some types unchecked, such as ``Iterable``.
                     if graph.is_instance(kind, coerced):
                         return coerced
             raise
 
     def _load(self, kind: Type, value: Any) -> Any:
-        if self._names_classes and not isinstance(kind.core, Alternatives):
+        """Load one part of the data: as the subclass that it names, with msgspec, or else piece by piece."""
+        if self._has_class_names and not isinstance(kind.core, Alternatives):
             # The sender's version of the type may have a union here.
             value = wire.untagged(value)
-            record = kind.inner if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation else kind
-            if isinstance(record, Record) and self._names_class(record, value):
+            record = kind
+            if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation:
+                # The wrapper only says that pydantic validates the class, and adds no metadata.
+                record = kind.inner
+            if isinstance(record, Record) and self._names_subclass(record, value):
                 return self._named_instance(kind, record, value)
+
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
         is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
         if is_quick and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
             with suppress(*_MSGSPEC_ERRORS):
-                return self._convert(kind, value)
+                return self._convert_with_msgspec(kind, value)
         return self.build(kind, value)
 
-    def _convert(self, kind: Type, value: Any) -> Any:
+    def _convert_with_msgspec(self, kind: Type, value: Any) -> Any:
         if not self._is_json:
             return msgspec.convert(value, kind.annotation, dec_hook=load_from_msgpack, builtin_types=_BYTES)
         converted = msgspec.convert(value, kind.annotation, dec_hook=load_from_json, str_keys=True)
@@ -207,32 +230,35 @@ class Loader:
         return converted
 
     def build(self, kind: Type, value: Any) -> Any:  # noqa: C901  # one case for each kind of type
+        """Load a value according to the kind of its type. Its parts go through ``_load`` again."""
         match kind:
             case Scalar():
-                return self._scalar(kind, value)
+                return self._load_scalar(kind, value)
             case Delegated() if kind.adapter is not None:
-                return self._by_pydantic(kind, value)
+                return self._load_with_pydantic(kind, value)
             case Constrained() | Delegated():
-                return self._constrained(kind, value)
+                return self._load_constrained(kind, value)
             case Wrapper():
                 return self._load(kind.inner, value)
             case Alternatives():
                 _, loaded = self.choose(kind, value)
                 return loaded
             case Record():
-                return self._record(kind, value)
+                return self._load_record(kind, value)
             case Container():
-                return self._items(kind, value)
+                return self._load_container(kind, value)
             case FixedTuple():
                 _check_length(value, len(kind.items), len(kind.items))
-                return tuple(_convert_parts(self._load, zip(range(len(value)), kind.items, value, strict=True)))
+                parts = zip(range(len(value)), kind.items, value, strict=True)
+                return tuple(_convert_parts(self._load, parts))
             case Dictionary():
-                return self._dictionary(kind, value)
+                return self._load_dictionary(kind, value)
             case Array():
                 return read_array(value if is_packed_array(value) else self._untyped(value), kind.scalar_type)
         return self._untyped(value)
 
-    def _constrained(self, kind: Constrained | Delegated, value: Any) -> Any:
+    def _load_constrained(self, kind: Constrained | Delegated, value: Any) -> Any:
+        # None means that only pydantic could validate the type, and that pydantic is not available for it.
         if kind.constraints is None:
             raise wrong_shape(name_of(kind.annotation), value)
         loaded = self._load(kind.inner, value)
@@ -243,7 +269,7 @@ class Loader:
     def _untyped(self, value: Any) -> Any:
         return value if self._is_plain else wire.untyped(value)
 
-    def _scalar(self, kind: Scalar, value: Any) -> Any:
+    def _load_scalar(self, kind: Scalar, value: Any) -> Any:
         cls = kind.cls
         if type(value) is cls:
             return value
@@ -251,13 +277,18 @@ class Loader:
             return _enum_literal(kind, value)
         if cls is msgspec.Raw:
             return msgspec.Raw(wire.write(self._untyped(value), self._is_json))
-        if self._is_json and "int" in kind.shapes and cls is not float and is_whole(value):
+
+        expects_json_integer = self._is_json and "int" in kind.shapes and cls is not float
+        if expects_json_integer and is_whole(value):
             # JSON Schema counts 5.0 as an integer.
             value = int(value)
         elif type(value) is decimal.Decimal:
             value = wire.as_float(value)
-        if cls is float and type(value) is int and not is_exact_as_float(value, is_json=self._is_json):
+        is_int_for_float = cls is float and type(value) is int
+        if is_int_for_float and not is_exact_as_float(value, is_json=self._is_json):
             raise Mismatch("", f"expected `float`, got an integer that would lose digits: {shown(value)}")
+
+        # msgspec does not know paths, so they are read as strings first.
         is_path = issubclass(cls, PurePath)
         try:
             builtin_types = None if self._is_json else _BYTES
@@ -266,7 +297,7 @@ class Loader:
             raise _scalar_error(kind, value, str(error)) from None
         return kind.annotation(converted) if is_path else converted
 
-    def _items(self, kind: Container, value: Any) -> Any:
+    def _load_container(self, kind: Container, value: Any) -> Any:
         if not isinstance(value, list | tuple):
             raise wrong_shape("array", value)
         item = kind.item
@@ -278,14 +309,14 @@ class Loader:
         except TypeError as error:
             raise Mismatch("", str(error)) from None
 
-    def _dictionary(self, kind: Dictionary, value: Any) -> dict[Any, Any]:
+    def _load_dictionary(self, kind: Dictionary, value: Any) -> dict[Any, Any]:
         if type(value) is not dict or is_packed_array(value):
             raise wrong_shape("object", value)
         loaded = {}
         for key, part in value.items():
             if key == CLASS_KEY:
                 continue
-            loaded_key = _hashable(self._key(kind.key, key))
+            loaded_key = _hashable(self._load_key(kind.key, key))
             if loaded_key in loaded:
                 raise Mismatch("", f"invalid key: {shown(key)} means the same as another key")
             try:
@@ -294,7 +325,7 @@ class Loader:
                 raise error.inside((key,)) from None
         return loaded
 
-    def _key(self, kind: Type, key: Any) -> Any:
+    def _load_key(self, kind: Type, key: Any) -> Any:
         try:
             return self._load(kind, key)
         except Mismatch as error:
@@ -307,12 +338,14 @@ class Loader:
                 problem = error.problem
         raise Mismatch("", f"invalid key: {problem}")
 
-    def _record(self, kind: Record, value: Any) -> Any:
+    def _load_record(self, kind: Record, value: Any) -> Any:
+        # Pair each field with its data, by position or by key. ``steps`` has the same places, for the path of an error.
         if kind.is_array:
             tags = 0 if kind.tag is None else 1
-            required = sum(field.is_required for field in kind.fields)
-            is_open = kind.flavor is Flavor.STRUCT and not kind.forbids_unknown
-            _check_length(value, tags + required, math.inf if is_open else tags + len(kind.fields))
+            min_length = tags + sum(field.is_required for field in kind.fields)
+            ignores_extra_items = kind.flavor is Flavor.STRUCT and not kind.forbids_unknown
+            max_length = math.inf if ignores_extra_items else tags + len(kind.fields)
+            _check_length(value, min_length, max_length)
             if tags and value[0] != kind.tag:
                 raise Mismatch("[0]", f"expected {kind.tag!r}, got {shown(value[0])}")
             given = list(zip(kind.fields, value[tags:], strict=False))
@@ -321,19 +354,23 @@ class Loader:
             self._check_map(kind, value)
             given = [(field, value[field.key]) for field in kind.fields if field.key in value]
             steps = [field.key for field, _ in given]
-        load = self._load_or_coerce if kind.cls.__module__ == graph.ARGUMENTS_MODULE else self._load
+
+        holds_call_arguments = kind.cls.__module__ == graph.ARGUMENTS_MODULE
+        load = self._load_or_coerce if holds_call_arguments else self._load
         values = {}
         for step, (field, part) in zip(steps, given, strict=False):
             try:
                 values[field.name] = load(field.type, part)
             except Mismatch as error:
                 raise error.inside(step) from None
+
+        # If ``CLASS_KEY`` names no class, the sender has used it to list the extra keys of a ``TypedDict``.
         if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and not classes.names_in(value):
-            values |= self._undeclared(kind, value)
+            values |= self._undeclared_items(kind, value)
         return new_instance(kind, values)
 
-    def _undeclared(self, kind: Record, value: dict[Any, Any]) -> dict[Any, Any]:
-        """The items that a ``TypedDict`` keeps beside its own."""
+    def _undeclared_items(self, kind: Record, value: dict[Any, Any]) -> dict[Any, Any]:
+        """Return the items whose keys a ``TypedDict`` does not declare, unless only declared fields are allowed."""
         keys = [] if self._is_declared_only else _unknown_keys(kind, value)
         return {key: self._untyped(value[key]) for key in keys}
 
@@ -349,7 +386,7 @@ class Loader:
 
     # -- subclasses ----------------------------------------------------------------------------------------------------
 
-    def _names_class(self, declared: Record, value: Any) -> bool:
+    def _names_subclass(self, declared: Record, value: Any) -> bool:
         """Whether data names a subclass. An unrelated name is ignored: the sender may have a stub, or a new name."""
         if self._is_declared_only or type(value) is not dict or CLASS_KEY not in value:
             return False
@@ -362,7 +399,8 @@ class Loader:
             self._ignored_names += 1
             return False
         self._matched_names += 1
-        return nearest != (graph.generic_origin(declared.cls), 0)
+        cls, distance = nearest
+        return cls != graph.generic_origin(declared.cls) or distance > 0
 
     def _nearest_class(self, declared: Record, value: dict[Any, Any]) -> tuple[type, int] | None:
         names = classes.names_in(value)
@@ -389,15 +427,16 @@ class Loader:
         return instance
 
     def _subclass_or_declared(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
+        """Build the named subclass. If that is impossible, build a base class, and warn of the lost fields."""
         # The distance is 0 if the named class itself is loaded, and greater if only one of its bases is.
         cls, distance = self._nearest_class(declared, value) or (declared.cls, 0)
         if cls is graph.generic_origin(declared.cls):
-            return self._as_base(kind, value, None)
+            return self._as_base(kind, value, reason=None)
         subclass = classes.type_of(cls, declared)
         if subclass is None:
             return self._as_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
         try:
-            return self._as_base(subclass, value, None) if distance else self.build(subclass, value)
+            return self._as_base(subclass, value, reason=None) if distance else self.build(subclass, value)
         except Mismatch as error:
             # The text of the error is left out, because it may show a secret.
             where = f"its field {shown(error.path)}" if error.path else "it"
@@ -406,7 +445,7 @@ class Loader:
             raise
 
     def _as_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
-        """An instance of a base class, from the map of a subclass. The subclass may have its own tag."""
+        """Build a base class from the map of a subclass. A ``reason`` of None means that the subclass is not loaded."""
         base = cast("Record", kind.core)
         name = classes.names_in(value)[0]
         if classes.is_framework_base(base.cls) or inspect.isabstract(base.cls):
@@ -414,25 +453,28 @@ class Loader:
             raise Mismatch("", f"{name!r:.200} cannot arrive as the abstract class `{base.cls.__name__}`: {reason}")
         dropped = set() if base.keeps_unknown else set(_unknown_keys(base, value))
         data = {key: part for key, part in value.items() if key not in dropped}
+        # The subclass may have its own tag, which the base class would refuse.
         data |= {key: choices[0] for key, choices in base.constants.items() if len(choices) == 1}
         instance = self.build(kind, data)
-        self._losses.append(classes.describe_loss(name, base.cls, dropped, reason))
+        self._loss_warnings.append(classes.describe_loss(name, base.cls, dropped, reason))
         return instance
 
     # -- unions --------------------------------------------------------------------------------------------------------
 
     def choose(self, union: Alternatives, value: Any) -> tuple[Type, Any]:
-        """The member of a union that data stands for, and the value."""
+        """Choose the member of a union that the data stands for. Returns the member and the loaded value."""
         if wire.is_tagged(value):
             name = value[CLASS_KEY]
             value = wire.untagged(value)
             for member in union.leaves:
                 if member_name(member) == name:
                     return member, self._load(member, value)
+
         candidates = candidates_for(union, value, is_json=self._is_json)
         if len(candidates) == 1:
             (member,) = candidates
             return member, self._with_all_keys(union, member, value, self._load(member, value))
+
         key = (union, id(value))
         outcome = self._chosen.get(key)
         if outcome is None:
@@ -444,7 +486,11 @@ class Loader:
         return outcome
 
     def _best_member(self, union: Alternatives, candidates: list[Type], value: Any) -> tuple[Type, Any] | Mismatch:
-        """The first member that fits, unless it ignores class names within the value that a later member matches."""
+        """Try the candidates in order. Returns the best one with its value, or the first error if none fits.
+
+        The first member that fits normally wins. But if it has ignored class names in the data, as ``list[Cat]`` does
+        for a list of dogs, the search continues for a member that matches more of the names.
+        """
         errors = []
         best = None
         most_matches = -1
@@ -456,8 +502,9 @@ class Loader:
             except Mismatch as error:
                 errors.append(error)
                 continue
-            if self._matched_names - matched_before > most_matches:
-                most_matches = self._matched_names - matched_before
+            matches = self._matched_names - matched_before
+            if matches > most_matches:
+                most_matches = matches
                 best = member, loaded
                 if self._ignored_names == ignored_before:
                     break
@@ -469,17 +516,23 @@ class Loader:
         The caller loads the member, because another frame in the recursion would lower the limit on nesting.
         """
         if type(loaded) is dict and isinstance(member, Record) and graph.OVERLAPS in union.traits:
-            return loaded | self._undeclared(member, value)
+            return loaded | self._undeclared_items(member, value)
         return loaded
 
     # -- pydantic ------------------------------------------------------------------------------------------------------
 
-    def _by_pydantic(self, kind: Delegated, value: Any) -> Any:
+    def _load_with_pydantic(self, kind: Delegated, value: Any) -> Any:
+        """Prepare the data, and let pydantic validate it."""
+        # MessagePack has field names as keys. They must be turned into aliases if pydantic would confuse the two, or is
+        # too old to accept names.
         by_alias = not self._is_json and (graph.ALIAS_CLASH in kind.traits or not wire.validates_by_name())
-        before = self._instances
-        prepared = self._prepare(kind.inner, value, by_alias, is_chosen=kind.annotation is kind.inner.annotation)
+        instances_before = self._built_instances
+        has_no_metadata = kind.annotation is kind.inner.annotation
+        prepared = self._prepare(kind.inner, value, by_alias, is_chosen=has_no_metadata)
+        is_still_json = self._is_json and self._built_instances == instances_before
+
         try:
-            if self._is_json and self._instances == before:
+            if is_still_json:
                 loaded = kind.adapter.validate_json(msgspec.json.encode(prepared))
             else:
                 # Not strict, because tuples, sets and dates have been serialized as lists and strings.
@@ -489,7 +542,7 @@ class Loader:
             raise _pydantic_error(error.errors()[0]) from None
         except TypeError as error:
             # pydantic raises this for a constraint on a value to which it does not apply.
-            raise Mismatch("", _lowered(str(error))) from None
+            raise Mismatch("", _as_problem(str(error))) from None
         check_constraints(kind.inner, loaded)
         return loaded
 
@@ -498,7 +551,8 @@ class Loader:
 
         With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
         """
-        if self._is_plain and not (by_alias or self._checks_floats) and kind.traits.isdisjoint(_PREPARED_TRAITS):
+        data_needs_work = by_alias or self._checks_floats or not self._is_plain
+        if not data_needs_work and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
         if not isinstance(core, Alternatives):
@@ -512,31 +566,41 @@ class Loader:
                 # As a JSON number, pydantic would read the value as a float, and lose digits.
                 return str(value)
             case Scalar() if core.is_strict or (core.cls is float and type(value) is int):
-                self._scalar(core, value)
+                # Only check the value, because pydantic would coerce or round it.
+                self._load_scalar(core, value)
             case Array() if is_packed_array(value):
                 return read_array(value, core.scalar_type)
             case Alternatives():
                 return self._prepare_union(core, value, by_alias)
             case Record() if core.is_root:
                 return prepare(core.fields[0].type, value)
-            case Record() if not is_chosen and self._names_class(core, value):
-                self._instances += 1
+            case Record() if not is_chosen and self._names_subclass(core, value):
+                self._built_instances += 1
                 return self._named_instance(classes.type_of(core.annotation) or core, core, value)
             case Record() if type(value) is dict:
                 return self._prepare_map(core, value, by_alias)
-            case Record() | FixedTuple() if type(value) is list and len(value) == len(types := list(core.parts())):
+            case Record() | FixedTuple() if type(value) is list:
+                types = list(core.parts())
+                if len(value) != len(types):
+                    return self._untyped(value)
                 return _convert_parts(prepare, zip(range(len(value)), types, value, strict=True))
             case Container() if type(value) is list:
                 return _convert_parts(prepare, ((index, core.item, part) for index, part in enumerate(value)))
             case Dictionary() if type(value) is dict and not is_packed_array(value):
                 keys = [key for key in value if key != CLASS_KEY]
                 parts = _convert_parts(prepare, (((key,), core.value, value[key]) for key in keys))
-                return dict(zip([_hashable(prepare(core.key, key)) for key in keys], parts, strict=True))
+                prepared_keys = [_hashable(prepare(core.key, key)) for key in keys]
+                return dict(zip(prepared_keys, parts, strict=True))
         return self._untyped(value)
 
     def _prepare_map(self, kind: Record, value: dict[Any, Any], by_alias: bool) -> dict[Any, Any]:
-        if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and (dropped := self._undeclared(kind, value)):
-            self._losses.append(classes.describe_loss("dict", kind.cls, dropped, "pydantic validates this TypedDict"))
+        """Prepare each field in a record's map. With ``by_alias``, also move it to where pydantic looks for it."""
+        if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value:
+            dropped = self._undeclared_items(kind, value)
+            if dropped:
+                reason = "pydantic validates this TypedDict"
+                self._loss_warnings.append(classes.describe_loss("dict", kind.cls, dropped, reason))
+
         by_key = _fields_by_key(kind, value, is_json=self._is_json)
         prepared: dict[Any, Any] = {}
         for key, part in value.items():
@@ -552,34 +616,42 @@ class Loader:
             path: tuple[str | int, ...] = (key,)
             if by_alias:
                 path = field.aliases[0] if field.aliases else (field.key,)
-            _put(prepared, path, part)
+            _set_at_path(prepared, path, part)
         return prepared
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
         """Choose the member here if pydantic might choose another one, or would take exponential time."""
         is_map = type(value) is dict
         if self._must_choose(union, value):
-            self._instances += 1
+            self._built_instances += 1
             _, loaded = self.choose(union, value)
             return loaded
         try:
             candidates = candidates_for(union, value, is_json=self._is_json)
         except Mismatch:
             return self._untyped(value)
-        if is_map and len(candidates) > 1 and not union.is_discriminated:
+
+        is_ambiguous = len(candidates) > 1
+        is_ambiguous_map = is_map and is_ambiguous and not union.is_discriminated
+        is_scalar_or_ambiguous_list = not is_map and (type(value) is not list or is_ambiguous)
+        if is_ambiguous_map:
             # In these cases, the preparation of the map depends on its member.
             matters = by_alias or self._checks_floats or not self._is_plain
             if matters or (not self._is_json and _has_earlier_rival(union, candidates[0], value)):
-                self._instances += 1
+                self._built_instances += 1
                 _, loaded = self.choose(union, value)
                 return loaded
-        elif not (is_map or self._is_json) and (type(value) is not list or len(candidates) > 1):
+        elif is_scalar_or_ambiguous_list and not self._is_json:
+            # pydantic reads MessagePack data in lax mode, and might coerce the value to another member.
             with suppress(Mismatch):
                 member, loaded = self.choose(union, value)
                 # pydantic would run the validators of a loaded value a second time.
                 if graph.VALIDATORS not in member.traits:
                     return loaded
-        if len(candidates) == 1 or (self._names_classes if is_map else self._is_json):
+
+        # pydantic will choose the member, but the value's parts may still need preparation.
+        assumes_first_candidate = self._has_class_names if is_map else self._is_json
+        if not is_ambiguous or assumes_first_candidate:
             return self._prepare(candidates[0], value, by_alias)
         return self._untyped(value)
 
@@ -597,6 +669,7 @@ class Loader:
 
 
 def _convert_parts(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:
+    """Call ``convert`` for each (path step, type, data). An error gets the step of its part added to its path."""
     converted = []
     for step, kind, part in parts:
         try:
@@ -651,15 +724,19 @@ def _fields_by_key(kind: Record, value: dict[Any, Any], *, is_json: bool) -> dic
     by_name = {field.key: field for field in kind.fields}
     if not is_json:
         declared = getattr(kind.cls, "model_fields", {})
-        by_output = {getattr(declared.get(key), "serialization_alias", None) or key: by_name[key] for key in by_name}
+        by_output = {}
+        for key, field in by_name.items():
+            output_alias = getattr(declared.get(key), "serialization_alias", None)
+            by_output[output_alias or key] = field
         spellings = (by_name, by_output) if wire.validates_by_name() else (by_output, by_name)
         for spelling in spellings:
             if spelling.keys() <= value.keys():
                 return spelling
-    return by_name | {path[0]: field for field in kind.fields for path in field.aliases if len(path) == 1}
+    by_alias = {path[0]: field for field in kind.fields for path in field.aliases if len(path) == 1}
+    return by_name | by_alias
 
 
-def _put(root: dict[Any, Any], path: tuple[str | int, ...], value: Any) -> None:
+def _set_at_path(root: dict[Any, Any], path: tuple[str | int, ...], value: Any) -> None:
     """Store a value at an ``AliasPath``. An index becomes the key of a dict, where pydantic finds it too."""
     for step in path[:-1]:
         if not isinstance(root.get(step), dict):
@@ -693,7 +770,7 @@ def _scalar_error(kind: Scalar, value: object, text: str) -> Mismatch:
         return Mismatch("", f"expected a {name} such as {example!r}, got {shown(value)}")
     if text.startswith("Expected `") and ", got " in text:
         return wrong_shape(text.split("`")[1], value)
-    return Mismatch("", f"{_lowered(text)}, got {shown(value)}")
+    return Mismatch("", f"{_as_problem(text)}, got {shown(value)}")
 
 
 def _choice_name(choice: object) -> str:
@@ -706,11 +783,12 @@ def _choice_name(choice: object) -> str:
 
 def _pydantic_error(details: dict[str, Any]) -> Mismatch:
     is_missing = details["type"] == "missing"
-    error = Mismatch("", MISSING if is_missing else f"{_lowered(details['msg'])}, got {shown(details['input'])}")
+    error = Mismatch("", MISSING if is_missing else f"{_as_problem(details['msg'])}, got {shown(details['input'])}")
     for step in reversed(details["loc"]):
         error = error.inside(step)
     return error
 
 
-def _lowered(text: str) -> str:
+def _as_problem(text: str) -> str:
+    """Adapt a library's error message for a ``Mismatch``: begin in lowercase, and limit the length."""
     return f"{text[:1].lower()}{text[1:]:.500}"

@@ -55,6 +55,7 @@ from zmesh.serialization.graph import (
 from zmesh.serialization.mismatch import SERIALIZABLE_TYPES, Mismatch, name_of
 from zmesh.serialization.wire import ATOMS, is_model
 
+# Forward references are looked up in such a namespace, which is usually the globals of a module.
 Names = Mapping[str, Any]
 
 CACHED_TYPES: Final = 512
@@ -89,8 +90,9 @@ def resolve(annotation: Any, names: Names | None = None) -> Type:
     try:
         root = _Resolver(names or {}).run(annotation)
         _spread_traits(root)
-        for each in all_types(root, enters=lambda kind: not (isinstance(kind, Delegated) and kind.adapter)):
-            _check_supported(each)
+        # The parts of a type that pydantic validates need no check.
+        for node in all_types(root, enters=lambda kind: not (isinstance(kind, Delegated) and kind.adapter)):
+            _check_supported(node)
     except RecursionError:
         raise Mismatch("", "the type is nested too deeply, or is defined as itself") from None
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
@@ -120,6 +122,8 @@ def specialized(cls: Any, base: Any) -> Any:
 
     For example, given ``class Crate(Box[T])`` and the base ``Box[int]``, this returns ``Crate[int]``.
     """
+    # In that example, ``variables`` has the subclass's parameter T, ``passed`` has what the subclass passes to its base
+    # (also T), and ``arguments`` has int.
     if is_model(cls):
         variables = cls.__pydantic_generic_metadata__["parameters"]
         arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
@@ -129,7 +133,9 @@ def specialized(cls: Any, base: Any) -> Any:
         arguments = typing.get_args(base)
         passed = dict(_type_arguments(cls, {})).get(typing.get_origin(base), {}).values()
     bound = dict(_bindings(passed, arguments))
-    return cls[tuple(bound.get(each, each) for each in variables)] if variables and bound else cls
+    if not (variables and bound):
+        return cls
+    return cls[tuple(bound.get(variable, variable) for variable in variables)]
 
 
 def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
@@ -143,7 +149,9 @@ def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterato
 
 def with_field_info(annotation: Any, field: Any) -> Any:
     """Move a field's metadata into its annotation: ``n: int = Field(3, ge=1)`` gives ``Annotated[int, Ge(1)]``."""
-    notes = [*field.metadata, *filter(None, [field.description])]
+    notes = list(field.metadata)
+    if field.description:
+        notes.append(field.description)
     if field.discriminator is not None:
         notes.append(sys.modules["pydantic"].Field(discriminator=field.discriminator))
     return Annotated[annotation, *notes] if notes else annotation
@@ -154,49 +162,52 @@ class _Resolver:
 
     def __init__(self, names: Names) -> None:
         self._root_names = names
+        # Each class and alias gets only one node, so that a recursive type becomes a cycle in the graph.
         self._known: dict[object, Type] = {}
-        self._unfilled: list[Record] = []
+        # The fields of these classes have not been resolved yet.
+        self._pending_records: list[Record] = []
+        # These types have a pydantic discriminator. ``run`` marks their unions once the graph is complete.
         self._discriminated: list[Type] = []
 
     def run(self, annotation: Any) -> Type:
-        root = self._type(annotation, self._root_names)
-        while self._unfilled:
+        root = self._resolve(annotation, self._root_names)
+        while self._pending_records:
             if len(self._known) > MAX_NAMED_TYPES:
                 raise TypeError(f"the type consists of more than {MAX_NAMED_TYPES:,} classes")
-            record = self._unfilled.pop(0)
+            record = self._pending_records.pop(0)
             record.fields = list(self._fields(record))
-        for each in self._discriminated:
-            if isinstance(each.core, Alternatives):
-                each.core.is_discriminated = True
+        for node in self._discriminated:
+            if isinstance(node.core, Alternatives):
+                node.core.is_discriminated = True
         return root
 
-    def _type(self, annotation: Any, names: Names) -> Type:
+    def _resolve(self, annotation: Any, names: Names) -> Type:
         annotation = type(None) if annotation is None else annotation
         origin = typing.get_origin(annotation) or annotation
         args = typing.get_args(annotation)
         if annotation is Any or annotation is object:
             return Untyped(annotation, graph.UNTYPED)
         if origin is Annotated:
-            return self._annotated(annotation, names)
+            return self._resolve_annotated(annotation, names)
         if getattr(origin, "_name", None) in _QUALIFIERS:
-            return self._type(args[0] if args else Any, names)
+            return self._resolve(args[0] if args else Any, names)
         if isinstance(annotation, typing.TypeVar):
             return self._type_variable(annotation, names)
         # Only a ``typing.NewType`` has this attribute.
         if hasattr(annotation, "__supertype__"):
-            return self._type(annotation.__supertype__, names)
+            return self._resolve(annotation.__supertype__, names)
         if _is_alias(origin) or isinstance(annotation, str | typing.ForwardRef):
-            return self._named(annotation, names)
+            return self._resolve_named(annotation, names)
         if origin in (typing.Union, types.UnionType):
-            members = [self._type(each, names) for each in args if each is not msgspec.UnsetType]
+            members = [self._resolve(arg, names) for arg in args if arg is not msgspec.UnsetType]
             return members[0] if len(members) == 1 else Alternatives(annotation, members)
         if origin is typing.Literal:
             return _scalar(Scalar(annotation, object, args))
         if not isinstance(origin, type):
             return Delegated(annotation, Opaque(annotation, origin))
-        return self._class(annotation, origin, names)
+        return self._resolve_class(annotation, origin, names)
 
-    def _class(self, annotation: Any, cls: type, names: Names) -> Type:
+    def _resolve_class(self, annotation: Any, cls: type, names: Names) -> Type:
         if cls in _SCALARS or issubclass(cls, PurePath):
             return Scalar(annotation, cls)
         if issubclass(cls, enum.Enum):
@@ -204,35 +215,39 @@ class _Resolver:
         if is_array_type(cls):
             return Array(annotation, scalar_type_of(annotation))
         if flavor := _flavor_of(cls):
-            return self._record(annotation, cls, flavor)
+            return self._resolve_record(annotation, cls, flavor)
         args = typing.get_args(annotation)
-        if cls is tuple and hasattr(annotation, "__args__") and args[-1:] != (...,):
-            return FixedTuple(annotation, [self._type(each, names) for each in args])
-        first, second = (*args, Any, Any)[:2]
+        has_fixed_length = hasattr(annotation, "__args__") and args[-1:] != (...,)
+        if cls is tuple and has_fixed_length:
+            return FixedTuple(annotation, [self._resolve(arg, names) for arg in args])
+
+        # Missing type arguments, as in a bare ``dict``, mean ``Any``.
+        first, second, *_ = (*args, Any, Any)
         if cls is tuple or cls in _COLLECTIONS:
-            items = Container(annotation, cls, _COLLECTIONS.get(cls, cls), self._type(first, names))
+            items = Container(annotation, cls, _COLLECTIONS.get(cls, cls), self._resolve(first, names))
             if cls is abc.Iterable:
                 items.traits.add(graph.NOT_FOR_MSGSPEC)
             return items
         if cls is collections.deque:
-            return Delegated(annotation, Container(annotation, cls, cls, self._type(first, names)))
+            return Delegated(annotation, Container(annotation, cls, cls, self._resolve(first, names)))
         if cls in _MAPPINGS or cls in _PYDANTIC_MAPPINGS:
-            mapping = Dictionary(annotation, self._type(first, names), self._type(second, names))
+            mapping = Dictionary(annotation, self._resolve(first, names), self._resolve(second, names))
             return mapping if cls in _MAPPINGS else Delegated(annotation, mapping)
         return Delegated(annotation, Opaque(annotation, cls))
 
     def _type_variable(self, variable: Any, names: Names) -> Type:
         if not variable.__constraints__:
-            return self._type(variable.__bound__ or Any, names)
-        union = Alternatives(variable, [self._type(each, names) for each in variable.__constraints__])
+            return self._resolve(variable.__bound__ or Any, names)
+        union = Alternatives(variable, [self._resolve(each, names) for each in variable.__constraints__])
         union.traits.add(graph.NOT_FOR_MSGSPEC)
         return union
 
-    def _named(self, annotation: Any, names: Names) -> Type:
+    def _resolve_named(self, annotation: Any, names: Names) -> Type:
+        """Resolve a type alias or a forward reference. Its node is registered first, because it may contain itself."""
         alias = typing.get_origin(annotation) or annotation
         is_alias = _is_alias(alias)
         name = alias.__name__ if is_alias else getattr(annotation, "__forward_arg__", annotation)
-        key = _key(annotation) if is_alias else (name, id(names))
+        key = _cache_key(annotation) if is_alias else (name, id(names))
         if key not in self._known:
             named = self._known[key] = Named(annotation, name)
             if is_alias:
@@ -241,38 +256,40 @@ class _Resolver:
                 target = _substituted(evaluated(alias.__value__, names, {name: alias}), arguments)
             else:
                 target = evaluated(name, names, {})
-            named.inner = self._type(target, names)
+            named.inner = self._resolve(target, names)
             # msgspec cannot handle forward references or the aliases of typing_extensions.
             if not is_alias or type(alias).__module__ != "typing":
                 named.traits.add(graph.NOT_FOR_MSGSPEC)
         return self._known[key]
 
-    def _annotated(self, annotation: Any, names: Names) -> Type:
+    def _resolve_annotated(self, annotation: Any, names: Names) -> Type:
         """Resolve ``Annotated``. Metadata for pydantic adds a ``Delegated`` node, and the rest a ``Constrained``."""
-        kind = self._type(annotation.__origin__, names)
+        kind = self._resolve(annotation.__origin__, names)
         metadata = annotation.__metadata__
-        foreign = [each for each in metadata if is_foreign(each)]
+        foreign = [note for note in metadata if is_foreign(note)]
         pieces = list(flattened(foreign))
-        # pydantic ignores the ``Timezone`` constraint of annotated-types, so zmesh checks that itself.
-        own = [each for each in (*metadata, *pieces) if type(each).__name__ in ("Meta", "Timezone")]
         if foreign:
-            constraints = [constraint for each in pieces for constraint in constraints_of(each)]
-            kind = Delegated(annotation, kind, constraints if all(map(is_plain_constraint, pieces)) else None)
-            if any(hasattr(each, "func") for each in pieces):
+            constraints = [constraint for piece in pieces for constraint in constraints_of(piece)]
+            works_without_pydantic = all(map(is_plain_constraint, pieces))
+            kind = Delegated(annotation, kind, constraints if works_without_pydantic else None)
+            if any(hasattr(piece, "func") for piece in pieces):
                 kind.traits.add(graph.VALIDATORS)
-            if any(getattr(each, "strict", None) for each in pieces):
+            if any(getattr(piece, "strict", None) for piece in pieces):
                 _mark_strict(kind)
-            if any(getattr(each, "discriminator", None) is not None for each in (*foreign, *pieces)):
+            if any(getattr(note, "discriminator", None) is not None for note in (*foreign, *pieces)):
                 self._discriminated.append(kind)
-        constraints = [constraint for each in own for constraint in constraints_of(each)]
+
+        # pydantic ignores msgspec's ``Meta`` and the ``Timezone`` of annotated-types, so zmesh checks those itself.
+        own = [note for note in (*metadata, *pieces) if type(note).__name__ in ("Meta", "Timezone")]
+        constraints = [constraint for note in own for constraint in constraints_of(note)]
         notes = _notes(metadata)
         return Constrained(annotation, kind, constraints, notes) if constraints or notes else kind
 
-    def _record(self, annotation: Any, cls: type, flavor: Flavor) -> Type:
-        key = _key(annotation)
+    def _resolve_record(self, annotation: Any, cls: type, flavor: Flavor) -> Type:
+        key = _cache_key(annotation)
         if key not in self._known:
             record = Record(annotation, cls, flavor)
-            self._unfilled.append(record)
+            self._pending_records.append(record)
             is_delegated = flavor is Flavor.MODEL or (flavor is Flavor.DATACLASS and self._needs_pydantic(record))
             self._known[key] = Delegated(annotation, record) if is_delegated else record
         return self._known[key]
@@ -309,7 +326,7 @@ class _Resolver:
             is_required = default is msgspec.NODEFAULT and factory is None
             if record.flavor is Flavor.TYPED_DICT:
                 is_required = _is_required_key(cls, name, hint)
-            yield RecordField(name, key, self._type(hint, names), is_required, default, factory)
+            yield RecordField(name, key, self._resolve(hint, names), is_required, default, factory)
 
     def _model_fields(self, record: Record, names: Names) -> Iterator[RecordField]:
         cls = record.cls
@@ -318,7 +335,7 @@ class _Resolver:
         fields = cls.model_fields if record.flavor is Flavor.MODEL else cls.__pydantic_fields__
         for name, field in fields.items():
             try:
-                kind = self._type(with_field_info(field.annotation, field), names)
+                kind = self._resolve(with_field_info(field.annotation, field), names)
             except NameError:
                 # zmesh cannot resolve a forward reference, so leave this field to pydantic. pydantic may still succeed,
                 # because it also searches the local scope in which the model was defined.
@@ -343,6 +360,8 @@ class _Resolver:
             hints = typing.get_type_hints(cls, localns=local_names, include_extras=True)
         for attribute in getattr(cls, "__attrs_attrs__", ()):
             hints.setdefault(attribute.name, attribute.type or Any)
+
+        # This maps the class and each of its bases to the values of their type variables.
         arguments = dict(_type_arguments(record.annotation, {}))
         if not any(arguments.values()):
             return hints
@@ -357,7 +376,7 @@ class _Resolver:
 
 def _scalar(scalar: Scalar) -> Type:
     """Choose the decoder for an enum or a ``Literal``. msgspec is used only if it supports all the allowed values."""
-    if any(isinstance(each, enum.Enum) for each in scalar.choices):
+    if any(isinstance(choice, enum.Enum) for choice in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
     return scalar if scalar.is_for_msgspec else Delegated(scalar.annotation, scalar)
@@ -370,24 +389,27 @@ def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
     in lax mode for MessagePack data.
     """
 
-    def enters(each: Type) -> bool:
-        notes = flattened(getattr(each.annotation, "__metadata__", ()))
-        is_exempt = graph.VALIDATORS in each.traits or any(getattr(note, "strict", None) is False for note in notes)
-        return not isinstance(each, Record | Named) and not (is_strict and is_exempt)
+    def enters(node: Type) -> bool:
+        notes = flattened(getattr(node.annotation, "__metadata__", ()))
+        is_exempt = graph.VALIDATORS in node.traits or any(getattr(note, "strict", None) is False for note in notes)
+        return not isinstance(node, Record | Named) and not (is_strict and is_exempt)
 
-    for each in all_types(kind, enters):
-        if isinstance(each, Scalar) and each.cls in (bool, int, float, str):
-            (each.traits.add if is_strict else each.traits.discard)(graph.STRICT)
+    for node in all_types(kind, enters):
+        if isinstance(node, Scalar) and node.cls in (bool, int, float, str):
+            if is_strict:
+                node.traits.add(graph.STRICT)
+            else:
+                node.traits.discard(graph.STRICT)
 
 
 def _has_before_validators(cls: Any) -> bool:
     """Whether a pydantic model has a validator that can convert raw input before the types are checked."""
     decorators = cls.__pydantic_decorators__
     validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
-    return any(each.info.mode != "after" for each in validators)
+    return any(validator.info.mode != "after" for validator in validators)
 
 
-def _key(annotation: Any) -> object:
+def _cache_key(annotation: Any) -> object:
     try:
         hash(annotation)
     except TypeError:
@@ -420,25 +442,26 @@ def _flavor_of(cls: type) -> Flavor | None:
 def _declared_fields(record: Record, hints: Names) -> Iterator[tuple[str, str, Any, Callable[[], Any] | None]]:
     """Yield the name, encoded name, default and default factory of each field."""
     cls = record.cls
-    none = msgspec.NODEFAULT
+    no_default = msgspec.NODEFAULT
     if record.flavor is Flavor.STRUCT:
         defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
         for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
-            yield name, key, *_default_or_factory(defaults.get(name, none))
+            yield name, key, *_default_or_factory(defaults.get(name, no_default))
     elif record.flavor is Flavor.DATACLASS:
         for field in dataclasses.fields(cls):
             factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
-            yield field.name, field.name, none if field.default is dataclasses.MISSING else field.default, factory
+            yield field.name, field.name, no_default if field.default is dataclasses.MISSING else field.default, factory
     elif record.flavor is Flavor.ATTRS:
-        for each in cls.__attrs_attrs__:
-            if getattr(each.default, "takes_self", False):
-                raise TypeError(f"the default of {cls.__name__}.{each.name} has takes_self, which is not supported")
-            default = none if each.default is sys.modules["attr"].NOTHING else each.default
-            yield each.name, each.name, *_default_or_factory(default)
+        for attribute in cls.__attrs_attrs__:
+            name = attribute.name
+            if getattr(attribute.default, "takes_self", False):
+                raise TypeError(f"the default of {cls.__name__}.{name} has takes_self, which is not supported")
+            default = no_default if attribute.default is sys.modules["attr"].NOTHING else attribute.default
+            yield name, name, *_default_or_factory(default)
     elif record.flavor is Flavor.NAMED_TUPLE:
-        yield from ((name, name, cls._field_defaults.get(name, none), None) for name in cls._fields)
+        yield from ((name, name, cls._field_defaults.get(name, no_default), None) for name in cls._fields)
     else:
-        yield from ((name, name, none, None) for name in hints)
+        yield from ((name, name, no_default, None) for name in hints)
 
 
 def _default_or_factory(default: Any) -> tuple[Any, Callable[[], Any] | None]:
@@ -472,10 +495,12 @@ def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
 def _type_arguments(annotation: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
     """Yield ``(class, {type variable: type})`` for the annotated class and for each of its bases."""
     cls = typing.get_origin(annotation) or annotation
-    given = [_substituted(each, outer) for each in typing.get_args(annotation)]
+    given = [_substituted(arg, outer) for arg in typing.get_args(annotation)]
     arguments = dict(zip(getattr(cls, "__parameters__", ()), given, strict=False))
     yield cls, arguments
-    for base in getattr(cls, "__dict__", {}).get("__orig_bases__", getattr(cls, "__bases__", ())):
+    # ``__orig_bases__`` has the bases with their type arguments. It must not be inherited from a base.
+    plain_bases = getattr(cls, "__bases__", ())
+    for base in getattr(cls, "__dict__", {}).get("__orig_bases__", plain_bases):
         yield from _type_arguments(base, arguments)
 
 
@@ -483,17 +508,19 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     if isinstance(hint, typing.TypeVar):
         return arguments.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
-    return hint[tuple(arguments.get(each, each) for each in variables)] if variables and arguments else hint
+    if not (variables and arguments):
+        return hint
+    return hint[tuple(arguments.get(variable, variable) for variable in variables)]
 
 
 def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
     """Return the descriptive JSON Schema keywords in ``metadata``, such as ``title`` and ``description``."""
     notes: dict[str, Any] = {}
-    for each in metadata:
-        if isinstance(each, msgspec.Meta) or is_field_info(each):
-            notes |= {key: getattr(each, key) for key in ("title", "description", "examples") if getattr(each, key)}
-            notes |= getattr(each, "extra_json_schema", None) or {}
-    if texts := [each for each in metadata if isinstance(each, str)]:
+    for item in metadata:
+        if isinstance(item, msgspec.Meta) or is_field_info(item):
+            notes |= {key: getattr(item, key) for key in ("title", "description", "examples") if getattr(item, key)}
+            notes |= getattr(item, "extra_json_schema", None) or {}
+    if texts := [item for item in metadata if isinstance(item, str)]:
         notes["description"] = " ".join(texts)
     return notes
 
@@ -501,23 +528,25 @@ def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
 def _spread_traits(root: Type) -> None:
     """Propagate traits, such as ``RECURSIVE``, from each type to all the types that contain it."""
     nodes = all_types(root)
-    parents: dict[Type, list[Type]] = {each: [] for each in nodes}
-    for each in nodes:
+    parents: dict[Type, list[Type]] = {node: [] for node in nodes}
+    for node in nodes:
         # For a circular alias such as ``type A = A``, reading ``shapes`` raises RecursionError, which ``resolve``
         # reports as an invalid type.
-        if not each.shapes:
-            raise TypeError(f"{name_of(each.annotation)} has no values")
-        for part in each.parts():
-            parents[part].append(each)
-        if isinstance(each, Alternatives) and any(_overlap(*pair) for pair in combinations(each.leaves, 2)):
-            each.traits.add(graph.OVERLAPS)
+        if not node.shapes:
+            raise TypeError(f"{name_of(node.annotation)} has no values")
+        for part in node.parts():
+            parents[part].append(node)
+        if isinstance(node, Alternatives) and any(_overlap(*pair) for pair in combinations(node.leaves, 2)):
+            node.traits.add(graph.OVERLAPS)
 
-    for each in _leading_to_cycles(parents):
-        each.traits.add(graph.RECURSIVE)
+    for node in _leading_to_cycles(parents):
+        node.traits.add(graph.RECURSIVE)
+
+    # Use ``nodes`` as a worklist, until no parent gains a trait.
     while nodes:
-        each = nodes.pop()
-        for parent in parents[each]:
-            new = each.traits - parent.traits
+        node = nodes.pop()
+        for parent in parents[node]:
+            new = node.traits - parent.traits
             if isinstance(parent, Delegated) and parent.is_model:
                 new.discard(graph.NOT_FOR_MSGSPEC)
             if new:
@@ -527,30 +556,33 @@ def _spread_traits(root: Type) -> None:
 
 def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
     """Return the types from which a cycle can be reached, by repeatedly removing the leaves of the graph."""
-    parts_left = {each: len(list(each.parts())) for each in parents}
-    finite = [each for each in parents if not parts_left[each]]
-    for each in finite:
-        for parent in parents[each]:
+    parts_left = {node: len(list(node.parts())) for node in parents}
+    finite = [node for node in parents if not parts_left[node]]
+    for node in finite:
+        for parent in parents[node]:
             parts_left[parent] -= 1
             if not parts_left[parent]:
                 finite.append(parent)
-    return [each for each in parents if parts_left[each]]
+    return [node for node in parents if parts_left[node]]
 
 
 def _overlap(one: Type, other: Type) -> bool:
     """Whether two members of a union can be mistaken for each other when a value is decoded."""
     cores = (one.core, other.core)
-    classes = {getattr(each, "cls", None) for each in cores}
-    if classes == {int, float} or type(None) in classes or any(isinstance(each, Untyped) for each in cores):
+    classes = {getattr(core, "cls", None) for core in cores}
+    if classes == {int, float} or type(None) in classes:
         return False
-    if isinstance(cores[0], Record) and isinstance(cores[1], Record) and cores[0].tag_field:
-        return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag
+    if any(isinstance(core, Untyped) for core in cores):
+        return False
+    first, second = cores
+    if isinstance(first, Record) and isinstance(second, Record) and first.tag_field:
+        return first.tag_field != second.tag_field or first.tag == second.tag
     if one.shapes & other.shapes:
         return True
     # pydantic coerces values, so it can confuse even scalars of different JSON types. For example, it can read an
     # enum's value 1 as True.
-    is_converted = any(isinstance(each, Scalar) and each.cls not in (*ATOMS, object) for each in cores)
-    return is_converted and all(each.shapes - {"null", "array", "object"} for each in cores)
+    is_converted = any(isinstance(core, Scalar) and core.cls not in (*ATOMS, object) for core in cores)
+    return is_converted and all(core.shapes - {"null", "array", "object"} for core in cores)
 
 
 def _check_supported(kind: Type) -> None:
@@ -571,6 +603,8 @@ def _check_supported(kind: Type) -> None:
     elif kind.constraints is not None:
         _check_applicable(kind.constraints, kind.inner)
         return
+
+    # The type is not supported. Choose the most helpful message.
     if typing.get_origin(kind.annotation) is Annotated and not isinstance(core, Opaque):
         raise TypeError("the type's validators need pydantic, which does not support this type")
     cls = typing.get_origin(core.annotation) or core.annotation
@@ -587,9 +621,11 @@ def _check_applicable(constraints: list[Constraint], kind: Type) -> None:
         core = member.core
         if isinstance(core, Untyped | Opaque):
             return
-        classes += (
-            map(type, core.choices) if isinstance(core, Scalar) and core.choices else [getattr(core, "cls", list)]
-        )
+        if isinstance(core, Scalar) and core.choices:
+            classes += map(type, core.choices)
+        else:
+            # The nodes without a class, such as dicts and arrays, take the same constraints as a list.
+            classes.append(getattr(core, "cls", list))
     for constraint in constraints:
         if not any(map(constraint.applies_to, classes)):
             raise TypeError(f"the constraint {constraint.name} does not apply to {name_of(kind.annotation)}")

@@ -1,4 +1,4 @@
-"""What is checked, and which classes are named, before a typed value is encoded.
+"""Adds class names to a value before it is encoded, so that the receiver builds the same classes.
 
 An encoding does not say which class a value had. Wherever the annotation would let the receiver build another class,
 the sender adds the name of the class. A value that needs no name is encoded exactly as msgspec encodes it.
@@ -6,6 +6,16 @@ the sender adds the name of the class. A value that needs no name is encoded exa
 There are two cases. If the sender knows the declared type, ``with_class_names`` names subclasses, and members of a
 union that are encoded alike. Without the type, ``write_with_likely_names`` names the classes that a receiver is likely
 to mistake: subclasses, and classes with the same fields as another class. ``wire.py`` has the format.
+
+For example, a ``Dog`` that is passed for a parameter of the type ``Animal`` becomes this map:
+
+    {"name": "Rex", "breed": "pug", "$zmesh_class": ["Animal", "zoo:Dog", "zoo:Animal", ".breed"]}
+
+The list has the declared class, the instance's class and bases, and the fields that the declared class lacks. A value
+that is not a map can only be *tagged*: wrapped in a map that names its member of the union.
+
+The functions here never modify a value. They return the same object if it needs no names, so ``converted is value``
+means "unchanged". ``kind`` is a node of the declared type (see ``graph.py``).
 """
 
 from __future__ import annotations
@@ -37,59 +47,71 @@ _UNCHECKED_LEVELS: Final = 3
 
 
 def with_class_names(kind: Type, value: Any) -> Any:
-    """The value, with a map that names the class in place of each instance that needs one. Raises ``Mismatch``."""
+    """Replace each instance in ``value`` that needs a class name by a map with that name. Raises ``Mismatch``."""
     if graph.RECORDS not in kind.traits and graph.OVERLAPS not in kind.traits:
         return value
     core = kind.core
     if isinstance(core, Alternatives):
-        return _in_union(core, value)
+        return _prepare_union_value(core, value)
     if not core.is_class_of(value):
-        return _for_conversion(core, value)
+        return _prepare_mismatched(core, value)
     if isinstance(core, Record) and not core.is_exact_class_of(value):
-        return _subclass_instance(core, value)
+        return _prepare_subclass_instance(core, value)
+
     converted = with_parts(core, value, with_class_names)
+    # A ``TypedDict`` keeps extra keys only if they are listed. The class ``dict`` stands for a call's arguments.
     is_typed_dict = isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT and core.cls is not dict
-    if is_typed_dict and (undeclared := _undeclared(core, value)):
-        return converted | {CLASS_KEY: undeclared}
+    if is_typed_dict:
+        undeclared = _undeclared_marks(core, value)
+        if undeclared:
+            return converted | {CLASS_KEY: undeclared}
     return converted
 
 
-def _for_conversion(kind: Type, value: Any) -> Any:
+def _prepare_mismatched(kind: Type, value: Any) -> Any:
     """Prepare a value that is no instance of its type, such as a tuple for a list. The receiver may convert it."""
     return with_likely_names(value) if graph.CLASSES in kind.traits else value
 
 
-def _subclass_instance(declared: Record, value: Any) -> Any:
+def _prepare_subclass_instance(declared: Record, value: Any) -> Any:
     """Return the data of an instance of a subclass, with the names of its class and of its undeclared fields."""
     cls: Any = type(value)
     classes.warn_of_undeclared_attributes(value)
     own = classes.record_of(cls, declared) or declared
     converted = with_parts(own, value, with_class_names)
     data = as_data(value, {}) if converted is value else converted
+
     if type(data) is not dict or declared.is_root:
-        # Version 0.4.0 could not read a name that is wrapped around the value.
+        # The value is sent as its declared class. It is not tagged, because version 0.4.0 could not read that.
         dropped = [field.name for field in own.fields[len(declared.fields) :]]
         reason = "it is not encoded as a map, so it has no room for a name. Add its class to the annotation"
         warn_once(classes.describe_loss(classes.full_name(cls), declared.cls, dropped, reason))
-        return data[: len(declared.written_keys)] if declared.is_array and type(data) is list else data
-    for key in [key for key in data if key not in declared.keys and type(data[key]) not in wire.ATOMS]:
+        if declared.is_array and type(data) is list:
+            return data[: len(declared.written_keys)]
+        return data
+
+    # A field that only the subclass has must not make the call fail. Drop it if it cannot be serialized.
+    added_keys = [key for key in data if key not in declared.keys and type(data[key]) not in wire.ATOMS]
+    for key in added_keys:
         try:
             wire.write_in_utc(data[key])
         except wire.UNWRITABLE as error:
             warn_once(f"an instance of {classes.full_name(cls)!r} is sent without its field {key!r}: {error}")
             del data[key]
-    return data | {CLASS_KEY: [declared.cls.__name__, *classes.lineage(cls), *_undeclared(declared, data)]}
+    return data | {CLASS_KEY: [declared.cls.__name__, *classes.lineage(cls), *_undeclared_marks(declared, data)]}
 
 
-def _undeclared(declared: Any, data: dict[Any, Any]) -> list[str]:
+def _undeclared_marks(declared: Any, data: dict[Any, Any]) -> list[str]:
     return [f"{UNDECLARED}{key}" for key in data if key not in declared.keys and key != CLASS_KEY]
 
 
 def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> Any:
-    """An instance with its parts converted: the same object if none has changed, and otherwise plain data."""
+    """Apply ``convert`` to each part of a value. Returns the value itself if nothing changes, and else plain data."""
     parts = []
+    # The changed parts are keyed by field name. Other parts get a serial number, which is never read.
     changed = {}
-    custom = custom_fields(value.__class__) if isinstance(kind, Record) and kind.flavor is Flavor.MODEL else ()
+    is_model = isinstance(kind, Record) and kind.flavor is Flavor.MODEL
+    custom = custom_fields(value.__class__) if is_model else ()
     for step, part_type, part in kind.children(value):
         if step in custom:
             continue
@@ -101,13 +123,15 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
         if converted is not part:
             key = step if isinstance(step, str) else len(parts)
             changed[key] = converted
+
     if not changed:
         return value
     if isinstance(kind, Record):
         return as_data(value, changed)
     if isinstance(kind, Dictionary):
         # The parts of a dict are its keys and its values, in turn.
-        return dict(zip(map(_as_key, value, parts[::2]), parts[1::2], strict=True))
+        keys = map(_as_key, value, parts[::2])
+        return dict(zip(keys, parts[1::2], strict=True))
     return parts
 
 
@@ -122,7 +146,7 @@ def _as_key(key: Any, converted: Any) -> Any:
 
 
 def as_data(value: Any, changed: dict[Any, Any]) -> Any:
-    """The map or the array that encodes an instance, with other values for some of its fields."""
+    """Convert an instance to the dict or list that encodes it. ``changed`` overrides the values of some fields."""
     cls = type(value)
     if wire.is_model(cls):
         return _model_as_data(value, changed)
@@ -133,6 +157,8 @@ def as_data(value: Any, changed: dict[Any, Any]) -> Any:
     fields = (fields_of(value) or {}) | changed
     if not isinstance(value, msgspec.Struct):
         return fields
+
+    # A ``Struct`` may have a tag, may rename its fields, and may be encoded as an array.
     config = value.__struct_config__
     tag = {} if config.tag_field is None else {config.tag_field: config.tag}
     keys = dict(zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True))
@@ -160,40 +186,52 @@ def custom_fields(cls: Any) -> frozenset[str]:
     decorators = cls.__pydantic_decorators__
     custom = {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
     custom |= {name for name, field in cls.model_fields.items() if field.exclude or has_serializer(field.metadata)}
-    return frozenset(cls.model_fields if decorators.model_serializers or "*" in custom else custom)
+    if decorators.model_serializers or "*" in custom:
+        return frozenset(cls.model_fields)
+    return frozenset(custom)
 
 
 def has_serializer(metadata: Any) -> bool:
     return any(type(note).__name__ in ("PlainSerializer", "WrapSerializer") for note in metadata)
 
 
-def _named(value: Any, converted: Any) -> Any:
-    """An instance with its name, if it is encoded as a map."""
+def _add_class_name(value: Any, converted: Any) -> Any:
+    """Return an instance's data, with its class name if it is a map. ``converted`` is ``value``, or its data."""
     cls: Any = type(value)
     classes.warn_of_undeclared_attributes(value)
     data = as_data(value, {}) if converted is value else converted
     return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
 
 
-def _in_union(union: Alternatives, value: Any) -> Any:
+def _prepare_union_value(union: Alternatives, value: Any) -> Any:
     """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data."""
     member = member_of(union, value)
     if member is None:
-        return _for_conversion(union, value)
+        return _prepare_mismatched(union, value)
     converted = with_class_names(member, value)
     core = member.core
     rivals = [leaf.core for leaf in union.leaves if leaf is not member and leaf.shapes & member.shapes]
-    if not rivals or union.is_discriminated or (type(converted) is dict and classes.names_in(converted)):
+    if not rivals or union.is_discriminated:
         return converted
+    is_already_named = type(converted) is dict and classes.names_in(converted)
+    if is_already_named:
+        return converted
+
+    # An instance that is encoded as a map has room for its class name. Anything else can only be tagged.
     if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
         rivals = [rival for rival in rivals if _may_be_taken_for(core, rival)]
+        if not rivals:
+            return converted
+
         # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field. So
         # the name is omitted if the class comes before its rivals, because the receiver then chooses it anyway.
-        is_first = member is next(leaf for leaf in union.leaves if leaf.core is core or leaf.core in rivals)
-        is_exempt = is_first and (core.forbids_unknown or core.keeps_unknown) and all(map(_is_class, rivals))
-        if not rivals or is_exempt:
+        first_contender = next(leaf for leaf in union.leaves if leaf.core is core or leaf.core in rivals)
+        name_would_harm = core.forbids_unknown or core.keeps_unknown
+        if name_would_harm and member is first_contender and all(map(_is_class, rivals)):
             return converted
-        converted = _named(value, converted)
+
+        # The name decides, unless a rival has the same one, as in ``Box[int] | Box[str]``.
+        converted = _add_class_name(value, converted)
         has_namesake = any(isinstance(rival, Record) and rival.cls.__name__ == core.cls.__name__ for rival in rivals)
         if type(converted) is dict and not has_namesake:
             return converted
@@ -213,28 +251,33 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
         return not isinstance(other, Array)
     if own.contradicts(other):
         return False
-    keys = {field.key for field in own.fields}
-    if not own.keeps_unknown and any(field.is_required and field.key not in own.keys for field in other.fields):
+    # A class that keeps unknown fields can have any keys.
+    if own.keeps_unknown:
+        return True
+    lacks_required_key = any(field.is_required and field.key not in own.keys for field in other.fields)
+    if lacks_required_key:
         return False
     # The map may omit optional fields. The other class is a rival if it accepts all keys that are always present.
-    is_partial = own.flavor is Flavor.STRUCT or own.keeps_unknown or any(not field.is_required for field in own.fields)
-    needed = {field.key for field in own.fields if field.is_required} if is_partial else keys
-    return other.keeps_unknown or own.keeps_unknown or needed <= other.keys
+    always_present = {field.key for field in own.fields if field.is_required}
+    return other.keeps_unknown or always_present <= other.keys
 
 
 def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
     """Decode the value as the receiver will, and name its member if it would arrive as another one."""
     arrived = None
-    for data in (converted, {CLASS_KEY: member_name(member), VALUE_KEY: converted}):
+    tagged = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
+    for data in (converted, tagged):
         try:
             decoded = wire.Decoded(wire.write(data), is_json=False)
             chosen, arrived = Loader(decoded).choose(union, decoded.value)
         except (Mismatch, msgspec.DecodeError, TypeError):
             # It is left to the receiver to convert or refuse the value.
             return converted
+        # A value that does not quite fit its member has to be converted anyway. It need only keep its outer class.
         is_conversion = isinstance(value, type(arrived)) and not is_instance(member, value)
         if chosen is member or is_conversion or _has_same_classes(value, arrived):
             return data
+
     change = f"as a `{type(arrived).__name__}`" if type(arrived) is not type(value) else "with other contents"
     raise Mismatch(
         "",
@@ -244,7 +287,9 @@ def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: 
 
 
 def _has_same_classes(sent: Any, arrived: Any) -> bool:
+    """Whether a value and its decoded copy have the same classes, down through built-in containers."""
     if isinstance(sent, dict) and type(arrived) is dict:
+        # This finds the arrived key for a sent one. Equal keys can differ in their class, as 1 and True do.
         keys = {key: key for key in arrived}
         if keys.keys() != sent.keys():
             return False
@@ -273,17 +318,17 @@ _NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
 
 
 def write_with_class_names(value: Any) -> bytes:
-    """MessagePack that names the class of every instance, for a receiver that asks for that. Raises ``Mismatch``."""
+    """Encode a value with the class name of every instance, for a receiver that asks for that. Raises ``Mismatch``."""
     return _write_named(value, names_all=True)
 
 
 def write_with_likely_names(value: Any) -> bytes:
-    """MessagePack that names only the classes that a receiver could mistake. Raises ``Mismatch``."""
+    """Encode a value, and name only the classes that a receiver could mistake. Raises ``Mismatch``."""
     return _write_named(value, names_all=False)
 
 
 def with_likely_names(value: Any) -> Any:
-    """The value as ``write_with_likely_names`` encodes it."""
+    """Add the same names as ``write_with_likely_names``, but return the value without encoding it."""
     # If naming fails, return the original value. When the caller encodes that value, the encoder either reports the
     # same error, or succeeds because it omits the offending field.
     with suppress(Mismatch, *wire.UNWRITABLE):
@@ -305,7 +350,9 @@ def accepts_class_names(schema: Schema) -> bool:
     parts = list(subschemas(schema))
     is_typed = all(part.keys() & {"type", "anyOf", "oneOf", "enum", "const", "$ref"} for part in parts)
     maps = [part for part in parts if part.get("type") == "object"]
-    return is_typed and bool(maps) and all("properties" in part and "additionalProperties" not in part for part in maps)
+    if not is_typed or not maps:
+        return False
+    return all("properties" in part and "additionalProperties" not in part for part in maps)
 
 
 def has_instances(values: list[Any]) -> bool:
@@ -330,7 +377,11 @@ def _write_named(value: Any, names_all: bool) -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether a built-in value without cycles has only built-in parts. It halves the cost of packing a small dict."""
+    """Whether a built-in value without cycles has only built-in parts.
+
+    This shortcut halves the cost of packing a small dict. ``gc.get_referents`` returns the items of any number of
+    lists, tuples and dicts in one call, so each level of nesting needs no Python loop.
+    """
     level = gc.get_referents(value)
     while not wire.ATOMS.issuperset(map(type, level)):
         if not _PLAIN.issuperset(map(type, level)):
@@ -344,11 +395,11 @@ def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
 
     An import may add another class with the same fields, so the number of modules is part of the cache key.
     """
-    return _naming(cls, names_all, len(sys.modules))
+    return _cached_naming(cls, names_all, len(sys.modules))
 
 
 @lru_cache(CACHED_TYPES)
-def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
+def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
     names = wire.field_names(cls)
     if names is None:
         return None
@@ -360,13 +411,16 @@ def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
         names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
         # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a
         # field. No field is lost silently, because the base class refuses the subclass's added fields.
-        is_named = names_all or (is_subclass and not record.forbids_unknown) or classes.has_twin(record)
-        is_named = is_named and not (record.is_array or record.is_root)
+        is_nameable_subclass = is_subclass and not record.forbids_unknown
+        wants_name = names_all or is_nameable_subclass or classes.has_twin(record)
+        is_map = not (record.is_array or record.is_root)
+        is_named = wants_name and is_map
     custom = custom_fields(cls) if wire.is_model(cls) else ()
     return _Naming(is_named, tuple(name for name in names if name not in custom))
 
 
 def _with_names(value: Any, names_all: bool) -> Any:
+    """Name all instances within a value, or only those that a receiver could mistake."""
     if type(value) in wire.ATOMS or not _needs_names([value], names_all):
         return value
     naming = _naming_of(type(value), names_all)
@@ -381,14 +435,21 @@ def _with_names(value: Any, names_all: bool) -> Any:
         if converted is not part:
             changed[name] = converted
     data = as_data(value, changed)
-    return _named(value, data) if naming.is_named else data
+    return _add_class_name(value, data) if naming.is_named else data
 
 
 def _needs_names(level: list[Any], names_all: bool) -> bool:
-    """Whether any value has an instance that gets a name. It goes level by level, to keep the loops in C."""
+    """Whether any value in ``level`` is or contains an instance that gets a name.
+
+    The search is breadth-first. It handles all values of one class together, so that the inner loops run in C.
+    """
     seen: set[int] = set()
     depth = 0
-    while not (found := set(map(type, level))) <= wire.ATOMS:
+    while True:
+        found = set(map(type, level))
+        if found <= wire.ATOMS:
+            return False
+
         depth += 1
         if depth > _UNCHECKED_LEVELS:
             new = {id(item): item for item in level if type(item) not in wire.ATOMS and id(item) not in seen}
@@ -398,6 +459,7 @@ def _needs_names(level: list[Any], names_all: bool) -> bool:
             # This single call returns the items of all lists, tuples and dicts.
             level = gc.get_referents(*level)
             continue
+
         below: list[Any] = []
         for cls in found - wire.ATOMS:
             naming = _naming_of(cls, names_all)
@@ -406,10 +468,10 @@ def _needs_names(level: list[Any], names_all: bool) -> bool:
             alike = level if len(found) == 1 else [item for item in level if type(item) is cls]
             below += _parts_of(cls, naming, alike)
         level = below
-    return False
 
 
 def _parts_of(cls: type, naming: _Naming | None, alike: list[Any]) -> Iterable[Any]:
+    """Return the direct parts of the values in ``alike``, which all have the class ``cls``."""
     if naming is not None:
         return chain.from_iterable(map(getattr, alike, repeat(name), repeat(None)) for name in naming.fields)
     if issubclass(cls, Mapping):

@@ -33,6 +33,7 @@ from zmesh.serialization.graph import (
 from zmesh.serialization.mismatch import MISSING, Mismatch, name_of, not_among, shown
 from zmesh.serialization.wire import CLASS_KEY
 
+# This matches the modules and enclosing scopes in a type's name, such as "pathlib." in ``set[pathlib.Path]``.
 _QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
 # The result of ``_rank`` for a type that cannot fit.
 _CANNOT_FIT: Final = (-1, False, False)
@@ -41,6 +42,7 @@ _CANNOT_FIT: Final = (-1, False, False)
 def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
     """The members that may fit, the most likely first. Raises ``Mismatch`` if there is none."""
     shapes = {SHAPES.get(type(value))}
+    # In JSON, 5.0 can stand for an integer, and a string for bytes in base64.
     if is_json and is_whole(value):
         shapes.add("int")
     elif is_json and type(value) is str:
@@ -53,7 +55,8 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
     # Only pydantic knows what a validator or a coercion makes of other shapes.
     members += [member for member in union.leaves if _is_lenient(member) and not shapes & member.shapes]
     if not members:
-        raise wrong_shape(" | ".join(dict.fromkeys(_shape_name(member.core) for member in union.leaves)), value)
+        expected_shapes = dict.fromkeys(_shape_name(member.core) for member in union.leaves)
+        raise wrong_shape(" | ".join(expected_shapes), value)
     return members
 
 
@@ -61,13 +64,15 @@ def member_of(union: Alternatives, value: Any) -> Type | None:
     """The member of which a value is an instance. For a dict, it is the member that uses most of its keys."""
     members = members_for(union.leaves, value)
     if members and isinstance(value, dict):
+        # The dict may stand for one of the union's classes. If that class fits best, the result is None.
         if not any(isinstance(member.core, Dictionary) for member in members):
             members += [member for member in union.leaves if isinstance(member.core, Record) and member not in members]
         possible = [
             member for member in members if "object" in member.shapes and _has_required_keys(member.core, value)
         ]
-        with suppress(Mismatch):
-            members = _members_for_map(possible, value, prefers_dicts=True) if possible else members
+        if possible:
+            with suppress(Mismatch):
+                members = _members_for_map(possible, value, prefers_dicts=True)
     return members[0] if members and members[0].is_class_of(value) else None
 
 
@@ -111,20 +116,29 @@ def _distance(kind: Type, value: object) -> int:
     Paths and bytes come last with 2, because nearly any string would fit them.
     """
     cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
-    if getattr(kind, "cls", None) is cls or (isinstance(kind, Scalar) and kind.choices and kind.is_class_of(value)):
+    if getattr(kind, "cls", None) is cls:
         return 0
-    return 2 if isinstance(kind, Scalar) and issubclass(kind.cls, PurePath | bytes | bytearray) else 1
+    if not isinstance(kind, Scalar):
+        return 1
+    if kind.choices and kind.is_class_of(value):
+        return 0
+    return 2 if issubclass(kind.cls, PurePath | bytes | bytearray) else 1
 
 
 def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dicts: bool) -> list[Type]:
     """Return the members that a map names, or else those whose constants it has, by how many keys they use."""
     records = {member: member.core for member in members if isinstance(member.core, Record)}
-    if CLASS_KEY in value and (named := _named_members(members, value)):
-        return named
-    if isinstance(value.get(CLASS_KEY), str):
-        raise not_among([repr(record.cls.__name__) for record in records.values()], value[CLASS_KEY]).inside(CLASS_KEY)
+    if CLASS_KEY in value:
+        named = _named_members(members, value)
+        if named:
+            return named
+        # An unknown name in a list is ignored, but a single name must be one of the members.
+        if isinstance(value[CLASS_KEY], str):
+            choices = [repr(record.cls.__name__) for record in records.values()]
+            raise not_among(choices, value[CLASS_KEY]).inside(CLASS_KEY)
     if is_packed_array(value):
         return [member for member in members if isinstance(member.core, Array)] or members
+
     ranks = {member: _rank(member.core, value, prefers_dicts) for member in members}
     possible = [member for member in members if ranks[member] != _CANNOT_FIT]
     if not possible and len(records) == len(members):
@@ -138,11 +152,12 @@ def _named_members(members: list[Type], value: dict[Any, Any]) -> list[Type]:
     names = names_in(value)
     for name in names:
         named = [(member, cls) for member, cls in classes if full_name(cls) == name]
-        named = named or [
-            (member, cls) for member, cls in classes if has_name(cls, name) and full_name(cls) not in names
-        ]
+        if not named:
+            # The sender may have the class in another module.
+            named = [(member, cls) for member, cls in classes if has_name(cls, name) and full_name(cls) not in names]
         if named:
-            # Only the first entry tells ``Page[int]`` from ``Page[str]``.
+            # Full names lack type arguments. So prefer the class whose short name, such as ``Page[int]``, is the first
+            # entry under ``CLASS_KEY``.
             named.sort(key=lambda pair: pair[1].__name__ != value[CLASS_KEY][0])
             return list(dict.fromkeys(member for member, _ in named))
     return []
@@ -169,7 +184,8 @@ def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, 
         return _CANNOT_FIT
     is_dict = kind.flavor is Flavor.TYPED_DICT
     is_complete = is_dict or kind.written_keys == value.keys()
-    return sum(key in value for key in kind.keys), prefers_dicts and is_dict, prefers_dicts and is_complete
+    used_keys = sum(key in value for key in kind.keys)
+    return used_keys, prefers_dicts and is_dict, prefers_dicts and is_complete
 
 
 def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:

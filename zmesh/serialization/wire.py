@@ -1,8 +1,14 @@
-"""Any value as MessagePack or JSON, and payloads as plain data (docs/spec/14-functions.md, section 3).
+"""Encodes and decodes values without knowing their declared type (docs/spec/14-functions.md, section 3).
 
-Two things travel in a form that any MessagePack reader accepts, and that only zmesh reads in full: the UTC offset of a
-datetime, in the nanoseconds of its timestamp, and the class of an instance, as an extra key of its map. A value
-that is not a map is put into one, but only if it would otherwise arrive as another member of its union.
+``write`` encodes a value as MessagePack or JSON. ``Decoded`` turns a payload into *plain data*: dicts, lists and
+scalars. zmesh adds three things to MessagePack, in forms that any other MessagePack reader still accepts:
+
+- The UTC offset of a datetime is stored in the unused last digits of its timestamp's nanoseconds.
+- The class of an instance is stored in its map, under the extra key ``CLASS_KEY``.
+- A value that would arrive as another member of its union is *tagged*: wrapped in a map that names the member.
+
+These additions need a slower decoder. Each contains a fixed byte sequence, called a *mark*, so a quick search of a
+payload (``may_contain``) shows whether the slower decoder is needed.
 """
 
 from __future__ import annotations
@@ -61,10 +67,12 @@ _LOCAL_TIME: Final = -126
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 # Matches the header of a timestamp. It looks behind, because a pattern that starts with a literal is much faster.
 _TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")
+# Matches the end of a JSON string that may be a time with a UTC offset.
 _JSON_OFFSET: Final = re.compile(rb':\d\d"')
+# Values of these types have no parts, and are encoded as they are.
 ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes, bytearray, memoryview, msgspec.msgpack.Ext})
 _TIMES: Final = (datetime.datetime, datetime.time)
-_KEPT: Final = (*_TIMES, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgspec.Raw)
+_UNCONVERTED_TYPES: Final = (*_TIMES, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgspec.Raw)
 
 
 def is_json(payload: Payload) -> bool:
@@ -119,7 +127,8 @@ def fields_of(value: Any) -> dict[str, Any] | None:
 @lru_cache(1)
 def validates_by_name() -> bool:
     """Whether pydantic can be told to accept the names of fields that have aliases."""
-    return tuple(map(int, re.findall(r"\d+", sys.modules["pydantic"].VERSION)[:2])) >= (2, 11)
+    major_and_minor = re.findall(r"\d+", sys.modules["pydantic"].VERSION)[:2]
+    return tuple(map(int, major_and_minor)) >= (2, 11)
 
 
 # -- writing -----------------------------------------------------------------------------------------------------------
@@ -143,6 +152,8 @@ def write_msgpack(value: object) -> bytes:
         return data
     if not any(offset for cls, offset in _offsets(value) if issubclass(cls, datetime.datetime)):
         return data
+
+    # msgspec has no hook for datetimes. So convert the value to built-in types, replace them there, and encode again.
     try:
         builtins = _builtins(value)
     except TypeError:
@@ -165,7 +176,7 @@ def check_offsets(value: object) -> None:
 
 
 def plain(value: Any) -> Any:
-    """The serializable form of a value that msgspec does not know. Raises ``TypeError``."""
+    """Convert a value that msgspec does not know to one that it does, as its ``enc_hook``. Raises ``TypeError``."""
     if type(value) is _LocalTime:
         return msgspec.Raw(value.data)
     if numpy := sys.modules.get("numpy"):
@@ -209,7 +220,7 @@ def _plain_by_pydantic(value: Any) -> Any:
 
 
 class _JsonHook:
-    """``plain`` for the JSON of one value."""
+    """msgspec's ``enc_hook`` for one JSON value. It works like ``plain``, and limits the lists that arrays create."""
 
     __slots__ = ("_empty_rows", "_surplus_rows")
 
@@ -271,11 +282,14 @@ class _LocalTime:
 
 
 def _builtins(value: object) -> Any:
-    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain)
+    return msgspec.to_builtins(value, builtin_types=_UNCONVERTED_TYPES, enc_hook=plain)
 
 
 def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
-    """The UTC offsets of the datetimes and times in a value. It goes level by level, to keep the loops in C."""
+    """Yield the class and the UTC offset of each datetime or time in a value whose offset is not zero.
+
+    The search is breadth-first. It handles all values of one class together, so that the inner loops run in C.
+    """
     level = [value]
     while level:
         below: list[Any] = []
@@ -287,7 +301,8 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
             if issubclass(cls, _TIMES):
                 yield from ((cls, offset) for offset in filter(None, map(cls.utcoffset, alike)))
             elif cls is dict:
-                below += chain(chain.from_iterable(alike), chain.from_iterable(map(dict.values, alike)))
+                below += chain.from_iterable(alike)
+                below += chain.from_iterable(map(dict.values, alike))
             elif cls is list or cls is tuple:
                 below += chain.from_iterable(alike)
             else:
@@ -296,7 +311,7 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
 
 
 def _contents(alike: list[Any]) -> list[Any]:
-    """Values of one class as builtin values, or else their fields."""
+    """Convert values of one class to built-in types, so that ``_offsets`` can look inside them."""
     try:
         return [item for item in _builtins(alike) if type(item) is not type(alike[0])]
     except TypeError:
@@ -305,7 +320,7 @@ def _contents(alike: list[Any]) -> list[Any]:
 
 
 def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Builtin values, with each datetime and time converted."""
+    """Return a copy of a built-in value, in which ``convert`` has replaced each datetime and time."""
     if isinstance(value, _TIMES):
         return convert(value)
     step: Step = 0
@@ -327,18 +342,20 @@ def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def _local_time(moment: Any) -> Any:
+    """Encode a datetime with its UTC offset. Without an offset that can be sent, return it unchanged."""
     offset = moment.utcoffset()
     if not offset or isinstance(moment, datetime.time):
         return moment
-    steps, rest = divmod(offset, OFFSET_STEP)
-    if rest or abs(steps) > MAX_OFFSET_STEPS:
+    steps, remainder = divmod(offset, OFFSET_STEP)
+    if remainder or abs(steps) > MAX_OFFSET_STEPS:
         warn_once(
             f"a datetime with the UTC offset {moment:%z} arrives as the same instant in UTC, because only multiples of "
             "5 minutes up to 18 hours can be sent: convert the value with astimezone(datetime.UTC)"
         )
         return moment
     seconds = (moment - _EPOCH) // datetime.timedelta(seconds=1)
-    nanoseconds = moment.microsecond * 1000 + steps + MAX_OFFSET_STEPS + 1
+    offset_code = steps + MAX_OFFSET_STEPS + 1
+    nanoseconds = moment.microsecond * 1000 + offset_code
     return _LocalTime(OFFSET_MARK + struct.pack(">Iq", nanoseconds, seconds))
 
 
@@ -414,7 +431,10 @@ def _item_starts(payload: Payload) -> Iterator[int]:
 
 
 def may_contain(payload: Payload, mark: bytes) -> bool:
-    """Whether an item of MessagePack may start with a mark, or be that string. A large array is not searched."""
+    """Whether a MessagePack payload may have a mark. The answer can be a false positive.
+
+    If a large payload has few items, as with a numpy array, only the start of each item is inspected.
+    """
     if len(payload) > SMALL_BYTES:
         starts = list(islice(_item_starts(payload), FEW_ITEMS))
         if len(starts) < FEW_ITEMS:

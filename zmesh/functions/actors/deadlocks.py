@@ -34,8 +34,9 @@ _from_msgpack: Final = msgspec.msgpack.Decoder(_Arguments).decode
 
 def key_of(payload: bytes) -> str | None:
     """The argument ``key`` of a call, or None if the call has no such string."""
+    decode = _from_json if is_json(payload) else _from_msgpack
     try:
-        return (_from_json if is_json(payload) else _from_msgpack)(payload).key
+        return decode(payload).key
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
 
@@ -52,6 +53,7 @@ async def wait_for_actor(
         except (NetworkError, msgspec.DecodeError):
             return []
 
+    # Only a caller that holds its own actor's turn, and so blocks that actor, can be part of a deadlock.
     turn = TURN.get()
     key = key_of(payload)
     if turn is None or turn.is_over or not key:

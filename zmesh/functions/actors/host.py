@@ -111,7 +111,7 @@ class ActorHost:
         network: object,
         middleware: MiddlewareChain | None,
     ) -> None:
-        """Raises ``UsageError``."""
+        """Prepare a server for each method. Raises ``UsageError`` if the class cannot be served."""
         self.name = options.name
         self._idle_s = options.idle_s
         self._node = node
@@ -175,12 +175,15 @@ class ActorHost:
     async def _receive(self, method: _Method, message: ReceivedMessage) -> Any:
         """Handle a call of a method: run it here, or forward it to the key's owner. Retry while the key moves."""
         payload = message.payload
-        if payload[:1] == DESCRIBE or (message.message_type is BROADCAST and message.group is None):
-            return await self._answer_other(method, message)
+        is_broadcast_to_all = message.message_type is BROADCAST and message.group is None
+        if payload[:1] == DESCRIBE or is_broadcast_to_all:
+            return await self._answer_non_call(method, message)
+
         key = key_of(payload) or self._checked_key(method, payload)
         encoded_key = key.encode()
         if not 0 < len(encoded_key) <= KEY_BYTES:
             raise InvalidArguments.at(method.server.name, "key", f"it must have 1 to {KEY_BYTES} bytes")
+
         call = ActorCall(key, message.sender_node or "", method.is_read_only)
         waiting_since = None
         while True:
@@ -197,7 +200,7 @@ class ActorHost:
             waiting_since = waiting_since or self._runtime.clock()
             await self._wait_for_owner(message, call, self._runtime.clock() - waiting_since)
 
-    async def _answer_other(self, method: _Method, message: ReceivedMessage) -> Any:
+    async def _answer_non_call(self, method: _Method, message: ReceivedMessage) -> Any:
         """Answer a message that is not a call."""
         if not message.payload.startswith(PROBE):
             return await method.server.handler(message)
@@ -205,6 +208,7 @@ class ActorHost:
         return msgspec.msgpack.encode(await self._router.find_cycle(probe))
 
     def _checked_key(self, method: _Method, payload: bytes) -> str:
+        """Decode all arguments of a call in which ``key_of`` has found no key, in order to raise a precise error."""
         try:
             return str(method.server.signature.read_arguments(payload)["key"])
         except InvalidArguments as error:
@@ -228,6 +232,8 @@ class ActorHost:
         if server.signature.takes_context:
             report = PlainCall(message, server.threads, server.step_threads, ()).report
             options["on_progress"] = lambda progress: report(progress.fraction, progress.text)
+
+        # Each error is converted, so that the caller gets its class, and not a ``HandlerFailed`` of this host.
         try:
             if message.is_stream:
                 items = self.agent.stream(owner, payload, ahead=FORWARDED_AHEAD, **options)
@@ -322,6 +328,7 @@ class ActorHost:
             raise failures.pop()
         if answer == NOT_HERE:
             raise _NotOwner
+        # The runner's answer begins with a status byte. Nothing follows it if the reply was sent as a stream.
         return answer[1:] or None
 
     async def _update(
@@ -332,10 +339,12 @@ class ActorHost:
         draft = Draft(self._codec, stored)
         call.instance = draft.instance
         reply = await server.run(message, call)
+
         # Store nothing if the caller has given up. The method may have returned anyway, because it blocked the event
         # loop or caught its cancellation.
         if message.is_cancelled:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time")
+
         data = b"" if call.deletes_state else draft.encode()
         is_changed = data != stored
         if is_changed:
@@ -356,6 +365,7 @@ class ActorHost:
         """
         try:
             if data is not None:
+                # Only a write that grows the store needs room in the store's size budget.
                 budget = self._router.store.budget
                 size = len(data) if budget.is_growth(state.cached or None, data) else 0
                 with await budget.admit(size, TIMEOUT_S) as refusal:
@@ -400,6 +410,7 @@ class ActorHost:
             return ExpectedError(failure.error_type, failure.error_text, failure.details)
         if failure.error_type == CANCELLED:
             return self._maybe_applied(call, failure)
+        # A reply names the exception's class, so create a class with the original name.
         kind: type[Exception] = type(failure.error_type, (HandledElsewhere,), {})
         return kind(failure.error_text)
 

@@ -19,6 +19,7 @@ class MethodServer(FunctionServer):
     def __init__(self, method: Any, *arguments: Any) -> None:
         super().__init__(method, *arguments)
         self._method = method.__func__
+        # Disable the base class's shortcut, so that each call goes through ``_bound``.
         self._is_direct = False
         self._calls: dict[int, ActorCall] = {}  # The key is the ``id`` of the call's message.
 
@@ -47,6 +48,7 @@ class MethodServer(FunctionServer):
         return None
 
     def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], PlainCall | None]:
+        """Bind the method to the call's instance. The argument ``key`` has only selected that instance."""
         call = self._calls[id(message)]
         del arguments["key"]
         if not self.signature.takes_context:

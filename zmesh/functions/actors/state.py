@@ -32,6 +32,7 @@ from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
 from zmesh.state.strong.store import change
 
+# These are the fields of one MessagePack map, with their values still encoded.
 Fields = dict[Any, Raw]
 
 # The first bytes of MessagePack's maps and arrays that have items.
@@ -44,7 +45,7 @@ class StateCodec:
     """Converts between the instances of an actor class and stored bytes. Empty bytes stand for no stored state."""
 
     def __init__(self, cls: type) -> None:
-        """Raises ``UsageError`` for a class whose instances cannot be created or stored."""
+        """Check an actor's class. Raises ``UsageError`` if its instances cannot be created or stored."""
         self._cls = cls
         self._name = cls.__name__
         remedy = "an actor must be a dataclass, a msgspec.Struct or a pydantic model with serializable fields"
@@ -62,6 +63,7 @@ class StateCodec:
                 hint = ". A method gets its key from context.actor_key" if field.name == "key" else ""
                 raise UsageError(f"{self._name}.{field.name} needs a default, with which a new actor starts{hint}")
         self._omits_defaults = _omits_defaults(record, set())
+        # From now on, setting an attribute of a new actor adds its name to ``Draft.assigned``.
         report_assignments(cls, _new_drafts)
 
     def decode(self, data: bytes) -> Any:
@@ -69,7 +71,8 @@ class StateCodec:
         if not data:
             return self._cls()
         instance = self._read(data)
-        # A method may return an object that was stored before a field was added.
+        # The state may have been stored before a field was added. msgspec leaves the default of such a field in the
+        # class, so the field would be missing if a method returned the object.
         if self._has_nested_defaults or len(getattr(instance, "__dict__", self.fields)) < len(self.fields):
             set_class_defaults(self._reader.type, instance)
         return instance
@@ -105,7 +108,10 @@ def _omits_defaults(kind: Type, seen: set[Type]) -> bool:
 
 def _add_omitted(value: object, record: Record, fields: Fields) -> None:
     for field in record.fields:
-        if field.key not in fields and (part := getattr(value, field.name)) is not UNSET:
+        if field.key in fields:
+            continue
+        part = getattr(value, field.name)
+        if part is not UNSET:
             fields[field.key] = Raw(reader_of(field.type.annotation).writer.write(part))
 
 
@@ -121,7 +127,7 @@ class Draft:
         self._stored = stored
         self.instance = codec.decode(stored)
         self._attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
-        # Each entry refers to its object, so that no other object gets the same id.
+        # This has the unknown fields of each object, by ``id``. It keeps the object alive, so that no id is reused.
         self._unknown: dict[int, tuple[object, Fields]] = {}
         # The names of the attributes that the method has set. They are tracked only for a new actor.
         self.assigned: set[str] = set()
@@ -139,6 +145,7 @@ class Draft:
                     f"{cls.__name__}.{name} is not a field, so its value would be lost after this call: declare it in "
                     "the class, with a type and a default"
                 )
+
         data = self._codec.encode(self.instance)
         if self._unknown:
             data = bytes(_visit_records(self.instance, Raw(data), self._restore_unknown))
@@ -183,11 +190,13 @@ def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fi
         elif isinstance(value, dict):
             for key, item in zip(list(parts), value.values(), strict=True):
                 parts[key] = _visit_records(value.get(key, item), parts[key], visit)
-        elif isinstance(record := reader_of(type(value)).type.core, Record) and not record.is_root:
-            for field in record.fields:
-                if field.key in parts:
-                    parts[field.key] = _visit_records(getattr(value, field.name), parts[field.key], visit)
-            visit(value, record, parts)
+        else:
+            record = reader_of(type(value)).type.core
+            if isinstance(record, Record) and not record.is_root:
+                for field in record.fields:
+                    if field.key in parts:
+                        parts[field.key] = _visit_records(getattr(value, field.name), parts[field.key], visit)
+                visit(value, record, parts)
         return Raw(msgpack.encode(parts))
     return encoded
 
@@ -199,6 +208,7 @@ class ActorState:
         self._value = value
         self._revision = 0
         self._loading = asyncio.Lock()
+        # This is None until the state is loaded, and empty if the actor has no stored state.
         self.cached: bytes | None = None
 
     def handle(self, _message: object) -> None:

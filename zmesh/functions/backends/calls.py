@@ -1,4 +1,17 @@
-"""``LocalCalls``: calls one function through an agent of this node, waits for its workers, and explains failures."""
+"""``LocalCalls``: calls one function through an agent of this node, waits for its workers, and explains failures.
+
+A served function is an agent whose capability is the function's name. So ``call`` is basically one ``Agent.request``,
+and ``stream`` one ``Agent.stream``. The rest of this module handles failures, in three stages:
+
+1. ``_prepare_retry`` allows one more attempt, mainly if no worker was known yet and discovery then finds one.
+2. ``_error_for_caller`` rewrites the error in the user's terms, with the function's name instead of an agent's id.
+3. ``retry_in_job`` raises that error, unless the caller is a job and the cause is an *outage*, such as a function
+   without a worker. A job repeats its call until the outage is over.
+
+Three context variables describe the caller. ``TURN`` is set in an actor's method, whose calls to actors are checked for
+deadlocks. ``SERVING`` is set in a served function if the mesh has an access policy. ``RESTARTS_TIMEOUT`` is set in the
+calls of ``Remote.map``, whose timeouts exclude the wait for a free worker.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +55,11 @@ from zmesh.serialization.encoding import is_json
 
 T = TypeVar("T")
 Names = tuple[str, ...]
-# ``_label`` checks at this interval whether all agents with the function's name really are functions.
+# ``_encoding_option`` checks at this interval whether all agents with the function's name really are functions.
 RECHECK_S: Final = 0.25
 # A timeout error mentions the time spent waiting for a worker only if it is at least this long.
 MIN_QUEUED_S: Final = 0.1
+# These options of a remote are passed on to ``Agent.request``, and the next ones to ``Agent.stream``.
 REQUEST_OPTIONS: Final[Names] = (
     "timeout_s",
     "priority",
@@ -65,13 +79,16 @@ STREAM_OPTIONS: Final[Names] = (
 )
 
 
-def _decisive(first: NetworkError | None, last: NetworkError) -> NetworkError:
+def _error_to_report(first: NetworkError | None, last: NetworkError) -> NetworkError:
     """Choose which error to raise after two failed attempts.
 
     ``PeerLost`` from the first attempt means that the call may have run. That error wins, unless the second attempt has
     reached the function, because the second error could suggest that nothing ran.
     """
-    return first if isinstance(first, PeerLost) and not isinstance(last, HandlerFailed | InvalidArguments) else last
+    has_reached_function = isinstance(last, HandlerFailed | InvalidArguments)
+    if isinstance(first, PeerLost) and not has_reached_function:
+        return first
+    return last
 
 
 class LocalCalls:
@@ -81,9 +98,12 @@ class LocalCalls:
         given = checked_call_options(callee.name, options)
         self.name = callee.name
         self._functions = functions
+        # The reference leads to the network's current node. Its ``agent`` makes the calls, and is None before the first
+        # call and after the network has left the mesh.
         self._reference = functions.reference
         self.callee = callee
         self.options = given
+        # If the remote has options that are only for jobs, this is the error message for a call. Otherwise it is empty.
         self._call_refusal = call_refusal(self.name, given)
         self._raises = callee.marks.raises
         self._read: Callable[[bytes], Any] = callee.read
@@ -93,6 +113,7 @@ class LocalCalls:
         self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
 
     async def description(self) -> FunctionInfo | None:
+        """Return the function's description from a worker, or None if none sends it in time."""
         catalog = self._functions.catalog
         if catalog.recent(self.name) is None:
             initial_sync = self._functions.node().initial_sync
@@ -101,18 +122,25 @@ class LocalCalls:
         return catalog.recent(self.name)
 
     async def parameters(self) -> list[str]:
+        """Return the names of the function's parameters. Unless they are cached, wait for a worker and ask it."""
         node = self._functions.node()
         catalog = self._functions.catalog
-        if (names := catalog.parameters(self.name)) is not None:
+        names = catalog.parameters(self.name)
+        if names is not None:
             return names
+
         timeout_s = self._timeout_s(self._request_options)
         began = node.plane.runtime.clock()
         await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)
         node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
-        if not await catalog.discover(self.name, timeout_s, node.plane.runtime.clock() - began):
+        elapsed_s = node.plane.runtime.clock() - began
+        is_served = await catalog.discover(self.name, timeout_s, elapsed_s)
+        if not is_served:
             raise catalog.unknown(self.name)
+
         await catalog.describe(self.name, timeout_s)
-        if (names := catalog.parameters(self.name)) is not None:
+        names = catalog.parameters(self.name)
+        if names is not None:
             return names
         if not catalog.workers(self.name):
             raise catalog.unknown(self.name)
@@ -137,11 +165,12 @@ class LocalCalls:
             total_s -= elapsed_s
         return min(total_s, idle_s)
 
-    def _shortened(self, options: dict[str, Any], began: float) -> dict[str, Any]:
+    def _with_remaining_timeout(self, options: dict[str, Any], began: float) -> dict[str, Any]:
         """The options for repeating a call after an outage, which has used a part of its timeout."""
         if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
             return options
-        return options | {"timeout_s": max(options["timeout_s"] - (self._reference.clock() - began), MIN_TIMEOUT_S)}
+        elapsed_s = self._reference.clock() - began
+        return options | {"timeout_s": max(options["timeout_s"] - elapsed_s, MIN_TIMEOUT_S)}
 
     async def call(self, payload: bytes, agent_id: int | None = None) -> Any:
         """Call the function, and return its decoded result.
@@ -152,36 +181,46 @@ class LocalCalls:
         if self._call_refusal:
             raise UsageError(self._call_refusal)
         to = self._to if agent_id is None else agent_id
+        # Reading the cached agent saves a call of ``caller``. Under a policy, a served function uses its own agent.
         agent = self._reference.agent
         if agent is None or SERVING.get() is not None:
             agent = self._functions.caller()
+
         options = self._request_options
         began = self._reference.clock()
-        if began >= self._functions.checked_until.get(self.name, 0.0):
-            options = options | self._label(payload)
-        first_error = None
+        is_encoding_check_due = began >= self._functions.checked_until.get(self.name, 0.0)
+        if is_encoding_check_due:
+            options = options | self._encoding_option(payload)
+
+        first_error: NetworkError | None = None
         while True:
             try:
                 if TURN.get() is not None and self._changes_actor():
                     answer = await self._wait_for_actor(payload, partial(agent.request, to, payload, **options))
                 else:
+                    # A call without ``**`` is faster, and most remotes have no options.
                     answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
             except NetworkError as error:
-                retry_options = None if first_error else await self._prepare_retry(error, to, options, began)
-                first_error = first_error or error
-                failure = self._explained(_decisive(first_error, error), to) if retry_options is None else error
-            else:
-                return self._read(answer.payload)
-            if retry_options is None:
-                repeat = partial(self._repeat, to, payload, began)
-                return await retry_in_job(self, failure, to, self._reference.clock() - began, repeat)
-            options = retry_options
+                if first_error is None:
+                    retry_options = await self._prepare_retry(error, to, options, began)
+                    first_error = error
+                    if retry_options is not None:
+                        options = retry_options
+                        continue
+                failure = self._error_for_caller(_error_to_report(first_error, error), to)
+                break
+            return self._read(answer.payload)
 
-    def _label(self, payload: bytes) -> dict[str, Any]:
+        # Outside a job, this just raises ``failure``.
+        repeat = partial(self._call_again, to, payload, began)
+        return await retry_in_job(self, failure, to, self._reference.clock() - began, repeat)
+
+    def _encoding_option(self, payload: bytes) -> dict[str, Any]:
         """Return the request option that declares the payload as MessagePack, or {} if no such label is needed.
 
-        A plain handler behind a gateway needs the label to have its text reply converted. A function does not, and
-        requests without options are faster.
+        The function's name may also be the capability of a byte-level handler behind a gateway, which needs the label
+        to have its text reply converted. Real functions do not, and requests without options are faster. So if all
+        agents with this capability are functions, ``call`` skips this check for the next ``RECHECK_S``.
         """
         table = self._functions.node().registry.table
         agents = [table.nodes[node_id].agents[agent_id] for agent_id, node_id in table.index.offering(self.name)]
@@ -194,6 +233,7 @@ class LocalCalls:
         """Whether the function is a method of an actor that is not read-only."""
         if self.callee.marks.actor:
             return not self.callee.marks.read_only
+        # The caller may know only the function's name, so ask the registry. Without a worker, a key suggests an actor.
         agents = self._functions.node().registry.agents(self.name)
         if not agents:
             return self.callee.key is not None
@@ -205,22 +245,26 @@ class LocalCalls:
     def _wait_for_actor(self, payload: bytes, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         return wait_for_actor(self._functions.node().plane.runtime, self._functions.caller(), self.name, payload, wait)
 
-    async def _repeat(self, to: int | Capability, payload: bytes, began: float) -> Any:
+    async def _call_again(self, to: int | Capability, payload: bytes, began: float) -> Any:
         """Make a call again after an outage."""
         try:
             answer = await self._functions.caller().request(
-                to, payload, **self._shortened(self._request_options, began), **self._label(payload)
+                to,
+                payload,
+                **self._with_remaining_timeout(self._request_options, began),
+                **self._encoding_option(payload),
             )
         except NetworkError as error:
-            raise self._blame_outage(self._explained(error, to)) from None
+            raise self._attribute_to_outage(self._error_for_caller(error, to)) from None
         return self._read(answer.payload)
 
-    def _blame_outage(self, error: Exception) -> Exception:
+    def _attribute_to_outage(self, error: Exception) -> Exception:
         """Attribute a timeout to the outage that has used up part of the call's time, so that a job retries the call.
 
         A call that changes an actor is marked only if it is idempotent.
         """
-        if isinstance(error, RequestTimeout) and "timeout_s" in self.options and not RESTARTS_TIMEOUT.get():
+        was_timeout_shortened = "timeout_s" in self.options and not RESTARTS_TIMEOUT.get()
+        if isinstance(error, RequestTimeout) and was_timeout_shortened:
             error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
             error.missing_function = self.name
         return error
@@ -232,13 +276,15 @@ class LocalCalls:
         to = self._to if agent_id is None else agent_id
         if not isinstance(payload, bytes):
             payload = await payload()
+
         options = self._stream_options
         agent = self._functions.caller()
         began = self._reference.clock()
-        first_error = None
-        has_waited = False
+        # This is set only during the second attempt that ``_prepare_retry`` has allowed.
+        first_error: NetworkError | None = None
+        has_waited_for_outage = False
         while True:
-            items = agent.stream(to, payload, **options, **self._label(payload))
+            items = agent.stream(to, payload, **options, **self._encoding_option(payload))
             try:
                 async with items:
                     if TURN.get() is not None and self._changes_actor():
@@ -251,22 +297,30 @@ class LocalCalls:
                 return
             except NetworkError as error:
                 release_locals(error)
-                is_new = not (first_error or items.count)
-                retry_options = await self._prepare_retry(error, to, self._stream_options, began) if is_new else None
-                failure = self._explained(_decisive(first_error, error), to) if retry_options is None else error
-                first_error = None if retry_options is None else error
-            if retry_options is None:
-                if items.count or not isinstance(failure, UnknownAgent):
-                    try:
-                        raise (self._blame_outage(failure) if has_waited else failure) from None
-                    finally:
-                        # The traceback refers to this frame and the reader's, so these variables would form a cycle.
-                        del failure, items
-                await retry_in_job(self, failure, to, self._reference.clock() - began, self._check_served)
-                has_waited = True
-            options = retry_options or self._shortened(self._stream_options, began)
+                may_retry = first_error is None and items.count == 0
+                retry_options = await self._prepare_retry(error, to, self._stream_options, began) if may_retry else None
+                if retry_options is not None:
+                    first_error = error
+                    options = retry_options
+                    continue
+                failure = self._error_for_caller(_error_to_report(first_error, error), to)
+                first_error = None
+
+            is_outage = items.count == 0 and isinstance(failure, UnknownAgent)
+            if not is_outage:
+                try:
+                    raise (self._attribute_to_outage(failure) if has_waited_for_outage else failure) from None
+                finally:
+                    # The traceback refers to this frame and the reader's, so these variables would form a cycle.
+                    del failure, items
+
+            # A job waits here until the function has a worker, and then starts over. Any other caller gets ``failure``.
+            await retry_in_job(self, failure, to, self._reference.clock() - began, self._check_served)
+            has_waited_for_outage = True
+            options = self._with_remaining_timeout(self._stream_options, began)
 
     async def _check_served(self) -> None:
+        """Raise ``UnknownFunction`` if the function has no worker, or all its workers are in maintenance."""
         if self._node is not None:
             self._functions.catalog.check_available_on(self.name, self._node)
         agents = self._functions.node().registry.agents(self.name)
@@ -278,8 +332,11 @@ class LocalCalls:
     ) -> dict[str, Any] | None:
         """Return the options for a second attempt, or None. Raises ``RequestTimeout``.
 
-        A call that has found no worker waits for discovery and for slow nodes. An idempotent call to an actor needs a
-        second round of failover: the hosts that survive the key's owner may all have forwarded the call to it.
+        There is a second attempt in two cases:
+
+        - The call has found no worker, but one appears while this method waits for discovery and for slow nodes.
+        - An idempotent call to an actor has lost its peer. The request has already tried other hosts, but all of them
+          may have forwarded it to the same dead owner of the key.
         """
         if not isinstance(to, Capability) or self._reference.agent is None:
             return None
@@ -287,13 +344,19 @@ class LocalCalls:
         timeout_s = self._timeout_s(options)
         if isinstance(error, UnknownAgent):
             try:
-                if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began, to.node):
-                    return None
+                may_retry = await self._functions.catalog.discover(to.name, timeout_s, clock() - began, to.node)
             except RequestTimeout as timeout:
                 raise timeout from None
-        elif not (isinstance(error, PeerLost) and options.get("idempotent") and self._has_actor_hosts()):
+        elif isinstance(error, PeerLost) and options.get("idempotent"):
+            may_retry = self._has_actor_hosts()
+        else:
+            may_retry = False
+        if not may_retry:
             return None
-        if "timeout_s" not in options and (options is self._stream_options or "idle_timeout_s" in options):
+
+        is_stream = options is self._stream_options
+        has_default_timeout = not is_stream and "idle_timeout_s" not in options
+        if "timeout_s" not in options and not has_default_timeout:
             return dict(options)  # The call has no limit on its total time.
         return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
 
@@ -307,24 +370,29 @@ class LocalCalls:
             return [item async for item in self.stream(payload, agent_id)]
         return await self.call(payload, agent_id)
 
-    def _explained(self, error: NetworkError, to: int | Capability) -> Exception:
+    def _error_for_caller(self, error: NetworkError, to: int | Capability) -> Exception:
         """Convert an error for the caller: rebuild an exception from ``raises``, or add the function's name."""
         if isinstance(error, HandlerFailed):
             error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)
-        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._reference.agent is not None:
+
+        # The details below come from the node, which is gone if the network has left the mesh.
+        is_joined = self._reference.agent is not None
+        if is_joined and isinstance(error, UnknownAgent) and isinstance(to, Capability):
             if to.node is not None:
                 return self._functions.catalog.unavailable_on(to.name, error)
             if self._functions.node().registry.is_offered(to.name):
                 return self._functions.catalog.unavailable(to.name, error)
             return self._functions.catalog.unknown(to.name)
-        if isinstance(error, RequestTimeout) and error.waited_s is not None and self._reference.agent is not None:
+
+        if is_joined and isinstance(error, RequestTimeout) and error.waited_s is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
             return error
+
         if type(error) is PeerLost:
             lost = PeerLost(f"{self.name}: {error}")
             lost.missing_function = self.name
-            if self._reference.agent is not None and self._changes_actor():
+            if is_joined and self._changes_actor():
                 lost.may_repeat = self.options.get("idempotent", False)
             return lost
         return RequestTimeout(f"{self.name}: {error}") if type(error) is RequestTimeout else error
@@ -342,11 +410,14 @@ class LocalCalls:
         queued_s = timeout_s - waited_s
         if queued_s < MIN_QUEUED_S:
             return timed_out(what, timeout_s)
-        return f"{timed_out(what, timeout_s)} ({round(queued_s, 1 if queued_s < 10 else None):g} s queued)"
+        rounded_s = round(queued_s, 1) if queued_s < 10 else round(queued_s)
+        return f"{timed_out(what, timeout_s)} ({rounded_s:g} s queued)"
 
     async def call_all(self, payload: bytes) -> dict[str, Any]:
+        """Call every worker concurrently. Returns each result or error, by the name of the worker's node."""
         if self._call_refusal:
             raise UsageError(self._call_refusal)
+
         await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
         if not catalog.workers(self.name, self._node):
@@ -358,12 +429,13 @@ class LocalCalls:
             raise catalog.unknown(self.name)
         if self._changes_actor():
             raise UsageError(f"{self.name} changes an actor, and all() would apply it once for each worker: call it")
-        outcomes: tuple[type[Exception], ...] = (NetworkError, *self._raises)
+
+        returned_errors: tuple[type[Exception], ...] = (NetworkError, *self._raises)
 
         async def outcome(agent_id: int) -> Any:
             try:
                 return await self._collect(payload, agent_id)
-            except outcomes as error:
+            except returned_errors as error:
                 return error
 
         calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
@@ -371,11 +443,17 @@ class LocalCalls:
             results = [await call for call in calls]
         finally:
             await cancel_and_wait(calls)
-        on_node = Counter(worker.node_id for worker in workers)
-        keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
-        return dict(zip(keys, results, strict=True))
+
+        workers_per_node = Counter(worker.node_id for worker in workers)
+        by_name = {}
+        for worker, result in zip(workers, results, strict=True):
+            is_only_worker = workers_per_node[worker.node_id] == 1
+            name = worker.node_id if is_only_worker else f"{worker.node_id}/{worker.agent_id}"
+            by_name[name] = result
+        return by_name
 
     async def spawn(self, job_id: str | None, payload: bytes, as_step: Callable[[], Step]) -> tuple[str, bool]:
+        """Start a job, and return ``(job_id, is_new)``. If the caller is a job too, its history records the spawn."""
         store_job = partial(self._store_job, spawn_options(self.name, self.options))
         job = RUNNING_JOB.get()
         if job is not None and job.is_running_here:

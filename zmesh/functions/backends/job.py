@@ -74,6 +74,7 @@ class LocalJob:
         async with aclosing(store.changes(self.id)) as changes:
             async for record, entry in changes:
                 status = store.status_of(record, entry)
+                # Skip a status in which only the timestamp has changed.
                 if last is None or replace(last, changed_ms=status.changed_ms) != status:
                     last = status
                     yield status
@@ -90,17 +91,17 @@ class LocalJob:
     async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
         """Wait for the result. If the caller is another job, the wait is recorded in that job's history."""
         check_timeout(timeout_s)
-        fetch = self._json if as_json else self._packed
+        fetch = self._result_as_json if as_json else self._result_as_msgpack
         scope = current_scope()
         if scope is None:
             return await fetch(timeout_s)
         form = "json" if as_json else "packed"
         return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
 
-    async def _json(self, timeout_s: float | None) -> bytes:
+    async def _result_as_json(self, timeout_s: float | None) -> bytes:
         store = await self._store_of(self.function)
         limit = _TimeLimit(timeout_s, store.strong.clock)
-        record, packed = await self._finished(store, limit)
+        record, packed = await self._wait_for_success(store, limit)
         reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
         done = await self._fetch(limit, store.strong.read, reads)
         status = item_at(done, 0)
@@ -109,14 +110,15 @@ class LocalJob:
         # The job may have been deleted since it finished, or replaced by a new job with the same id.
         if current is None or current.uid != record.uid:
             raise self._expired()
+        # The JSON is stored only if it differs from the converted MessagePack.
         if json is None:
             return untyped_json(await self._load(store, packed, limit))
         return json_of(StoredResult(b"", await self._load(store, json, limit)))
 
-    async def _packed(self, timeout_s: float | None) -> bytes:
+    async def _result_as_msgpack(self, timeout_s: float | None) -> bytes:
         store = await self._store_of(self.function)
         limit = _TimeLimit(timeout_s, store.strong.clock)
-        _, packed = await self._finished(store, limit)
+        _, packed = await self._wait_for_success(store, limit)
         return await self._load(store, packed, limit)
 
     async def _fetch(self, limit: _TimeLimit, read: Callable[[W, float], Awaitable[T]], what: W) -> T:
@@ -144,7 +146,7 @@ class LocalJob:
             raise self._expired()
         return whole.value
 
-    async def _finished(self, store: JobStore, limit: _TimeLimit) -> tuple[JobRecord, KeyValue]:
+    async def _wait_for_success(self, store: JobStore, limit: _TimeLimit) -> tuple[JobRecord, KeyValue]:
         """Wait for the job to end, and return its record and its result's entry. Raises unless the job succeeded."""
         timeout_s = limit.timeout_s
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
@@ -176,9 +178,11 @@ class LocalJob:
         )
 
     async def _wait_for_end(self, store: JobStore, seen: JobSnapshot | None, limit: _TimeLimit) -> JobRecord:
+        """Return the job's final record. If the caller is a job, its status meanwhile shows why this one is stuck."""
         record = None if seen is None else seen.record
         blocked_reason = ""
         scope = current_scope()
+        # This object identifies the wait among the calling job's obstacles.
         wait = object()
         try:
             async with asyncio.timeout(limit.left_s), aclosing(store.changes(self.id, seen)) as changes:
@@ -194,9 +198,8 @@ class LocalJob:
         finally:
             if scope is not None:
                 scope.execution.set_obstacle(wait, "")
-        why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
-        if not why and record is not None:
-            why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
+
+        why = store.strong.absence or _why_unfinished(record, blocked_reason)
         raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {limit.timeout_s:g} s: {why}")
 
     def _error_of(self, record: JobRecord, traceback: str) -> Exception:
@@ -240,10 +243,12 @@ class LocalJob:
         if early:
             await store.answer_early(self.id, data, _checked_question_id(question_id))
             return
-        if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
-            # The serialized answer is tagged with class names. Remove these tags, because a worker with an older
-            # version of zmesh would mistake them for fields.
-            data = write(read_untyped(data))
+        has_class_names = CLASS_MARK in data and not is_json(data)
+        if has_class_names:
+            status = await self.status()
+            if not accepts_class_names(status.schema or {}):
+                # Remove the names, because a worker with an older version of zmesh would mistake them for fields.
+                data = write(read_untyped(data))
         await store.answer(self.id, data, question_id)
 
     async def cancel(self, *, children: bool) -> bool:
@@ -260,6 +265,16 @@ class LocalJob:
     async def unblock(self) -> None:
         store = await self._store_of(self.function)
         await store.unblock(self.id)
+
+
+def _why_unfinished(record: JobRecord | None, blocked_reason: str) -> str:
+    if record is None:
+        return "the Raft store did not respond"
+    if blocked_reason:
+        return blocked_reason
+    if record.question:
+        return f"it is waiting for input: {record.question!r:.200}"
+    return f"it is {record.state}"
 
 
 def _checked_question_id(question_id: object) -> str:

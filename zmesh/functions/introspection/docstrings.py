@@ -4,14 +4,18 @@ import re
 from typing import Final
 
 _HEADING: Final = r"(?:Keyword |Other )?(?:Args|Arguments|Parameters|Params)"
+# A Google section is "Args:", followed by lines that are empty or indented further.
 _GOOGLE_SECTION: Final = rf"^(?P<indent> *){_HEADING}:\n(?P<entries>(?:(?P=indent) .*\n|\n)*)"
+# A NumPy section begins with an underlined heading, and ends before the next underlined line.
 _NUMPY_SECTION: Final = rf"^{_HEADING}\n-+\n(?P<entries>(?:.*\n(?!-+\n))*)"
+# Sphinx has no sections, so its entries can be anywhere.
+_WHOLE_DOCSTRING: Final = r"(?s)(?P<entries>.+)"
 # Each style has two patterns. The first finds the sections that list parameters. The second matches the start of one
 # entry, such as "width (int):" (Google), "width : int" (NumPy) or ":param width:" (Sphinx).
 _STYLES: Final = (
     (_GOOGLE_SECTION, r"(?P<names>\w+) ?(?:\(.*?\))? ?:"),
     (_NUMPY_SECTION, r"(?P<names>\w+(?:, ?\w+)*)(?: ?:.*)?$"),
-    (r"(?s)(?P<entries>.+)", r":(?:param|parameter|arg|argument|keyword) (?:[^:\n]* )?(?P<names>\w+):"),
+    (_WHOLE_DOCSTRING, r":(?:param|parameter|arg|argument|keyword) (?:[^:\n]* )?(?P<names>\w+):"),
 )
 # The text of an entry continues on the lines that are indented further.
 _TEXT: Final = r"(?P<text>.*(?:\n+(?P=indent) .*)*)"

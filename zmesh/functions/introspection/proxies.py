@@ -40,12 +40,13 @@ class FunctionProxy:
             self.__signature__ = _UNKNOWN_SIGNATURE
             return
         if callee.key is not None:
-            unbound = [each for each in signature.parameters.values() if each.name != "key"]
+            # The remote supplies the actor's key itself.
+            unbound = [parameter for parameter in signature.parameters.values() if parameter.name != "key"]
             signature = signature.replace(parameters=unbound)
         self.__name__ = self.__qualname__ = _NOT_IN_TOOL_NAMES.sub("_", callee.name)
         self.__doc__ = docstring or f"Call the function {callee.name}."
         self.__signature__ = signature
-        self.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
+        self.__annotations__ = {name: parameter.annotation for name, parameter in signature.parameters.items()}
         self.__annotations__["return"] = signature.return_annotation
         if is_async:
             self.__code__ = _coroutine_function.__code__
@@ -53,6 +54,7 @@ class FunctionProxy:
 
     @cached_property
     def __name__(self) -> str:
+        # This runs only if ``__init__`` has set no name, because an instance's attribute hides a cached property.
         raise AttributeError(
             f"{self!r} does not know its parameters, so it has no __name__ and cannot be a tool: pass remote() the "
             "function itself, or an item of functions()"
@@ -71,14 +73,16 @@ class _ParameterSchema:
         self._definitions = definitions
 
     def __get_pydantic_json_schema__(self, _core_schema: object, _handler: object) -> Schema:
-        """pydantic rejects references that it has not made, so each definition is written out at its first use."""
+        """Return the schema with each definition inlined at its first use, as pydantic rejects foreign references."""
         schema = copied(self._schema)
         unused = copied(self._definitions)
         while references := [part for part in subschemas(schema) if "$ref" in part]:
             for part in references:
                 name = referenced_name(part) or ""
                 del part["$ref"]
-                part |= unused.pop(name, {"description": f"Another {name}, with the same schema."}) | part
+                definition = unused.pop(name, {"description": f"Another {name}, with the same schema."})
+                # The part's own keywords take precedence.
+                part.update(definition | part)
         return schema
 
 

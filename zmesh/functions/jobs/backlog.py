@@ -35,9 +35,9 @@ class LargeSpawns:
     @asynccontextmanager
     async def turn(self, size: int) -> AsyncIterator[None]:
         """Wait for a turn. If the store is unavailable, all waiting spawns fail together, after a single timeout."""
-        earlier = self._failure
+        failure_before_wait = self._failure
         async with self._window.reserve(size):
-            if self._failure is not None and self._failure is not earlier:
+            if self._failure is not None and self._failure is not failure_before_wait:
                 raise type(self._failure)(str(self._failure))
             try:
                 yield
@@ -117,17 +117,18 @@ class JobBacklog:
         versions = {counter.key: counter.version for counter in counters}
         spawned = {}
         unfinished = 0
-        large = 0
+        largest_class_count = 0
         self.free_bytes = self.limit_bytes
         for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + MAX_EXTRA_MIB + 1):
             spawned[size_class] = versions.get(self._keys.count("in", size_class), 0)
             count = spawned[size_class] - versions.get(self._keys.count("out", size_class), 0)
             if size_class <= MAX_SIZE_CLASS:
                 unfinished += count
-                large = count
+                largest_class_count = count
                 self.free_bytes -= count << size_class
             else:
                 # These jobs are also counted in ``MAX_SIZE_CLASS``. That count is an upper bound, because an earlier
                 # version updates only that class when it cancels a job.
-                self.free_bytes -= min(count, large) * (backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS))
+                extra_bytes = backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS)
+                self.free_bytes -= min(count, largest_class_count) * extra_bytes
         return spawned, unfinished

@@ -88,6 +88,7 @@ def _parent_of(job: Execution) -> Parent:
 
 def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
     """Whether the parent's latest retry applies to this child, and has not been applied yet."""
+    # A job's generation counts its retries. The child remembers the generation that last spawned or retried it.
     if child.parent_generation == parent.generation:
         return False
     if child.state is JobState.CANCELLED:
@@ -99,21 +100,22 @@ def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
 
 
 async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[JobStatus]:
-    """See ``Job.children``."""
+    """Return the statuses of a job's children that still exist, the oldest first."""
+    parent_store = await store_of(function)
+    record, _ = await parent_store.read(job_id)
+    link_revisions = await parent_store.child_links(record)
 
     async def status_of(link: Link) -> JobStatus | None:
         child_function, child_id = link
         store = await store_of(child_function)
         with suppress(UnknownJob):  # The child may have expired.
             child, status = await store.read(child_id)
-            is_id_reused = status.create_revision > links[link]
+            is_id_reused = status.create_revision > link_revisions[link]
             return None if is_id_reused else store.status_of(child, status)
         return None
 
-    store = await store_of(function)
-    record, _ = await store.read(job_id)
-    links = await store.child_links(record)
-    return [status for status in await for_each(status_of, list(links), BATCH) if status is not None]
+    statuses = await for_each(status_of, list(link_revisions), BATCH)
+    return [status for status in statuses if status is not None]
 
 
 async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> None:
@@ -128,10 +130,11 @@ async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> N
         return []
 
     store = await store_of(function)
-    generation = await store.children(job_id)
+    level = await store.children(job_id)
     # The links may form a cycle, because job ids can be reused.
-    seen = {(function, job_id), *generation}
-    while generation:
-        links = [link for children in await for_each(cancel, generation, BATCH) for link in children]
-        generation = [link for link in dict.fromkeys(links) if link not in seen]
-        seen.update(generation)
+    seen = {(function, job_id), *level}
+    while level:
+        children_by_job = await for_each(cancel, level, BATCH)
+        links = [link for children in children_by_job for link in children]
+        level = [link for link in dict.fromkeys(links) if link not in seen]
+        seen.update(level)

@@ -42,8 +42,10 @@ class Cron:
         self.warnings = [f"schedule={self.expression!r:.100} {pitfall}" for pitfall in pitfalls_of(fields)]
         # cronsim handles daylight saving time only in expressions without a seconds field. So use cronsim to find the
         # matching minutes, and add the seconds separately in ``next_after``.
-        self._minutes = " ".join(fields[1:])
-        self._seconds = sorted(CronSim(f"{fields[0]} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
+        seconds_field, *other_fields = fields
+        self._minutes = " ".join(other_fields)
+        self._seconds = sorted(CronSim(f"{seconds_field} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
+        # This call raises ``UsageError`` if the expression matches no date.
         self.next_after(DAY_MS)
 
     def next_after(self, time_ms: int) -> int:
@@ -55,7 +57,9 @@ class Cron:
             return (time_ms // self._interval_ms + 1) * self._interval_ms
         # The fields have been validated, so cronsim can fail only on an impossible date, such as 30 February.
         with suppress(CronSimError):
-            for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
+            # Begin a minute early, because a later second of the current minute may match.
+            start = datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)
+            for minute in CronSim(self._minutes, start):
                 minute_s = int(minute.timestamp())
                 for second in self._seconds:
                     if (minute_s + second) * 1000 > time_ms:
@@ -71,11 +75,14 @@ class Cron:
         This does a binary search with ``next_after``. cronsim can iterate backwards, but its backward and forward
         results disagree around daylight saving time changes.
         """
+        # Look further and further back, until any past run is found.
         lookback_ms = 1000
         while (found_ms := self.next_after(now_ms - lookback_ms)) > now_ms:
             if lookback_ms > now_ms:
                 return 0
             lookback_ms *= 4
+
+        # The last run lies between ``found_ms`` and ``upper_ms``.
         upper_ms = now_ms
         while self.next_after(found_ms) <= now_ms:
             middle_ms = (found_ms + upper_ms) // 2
@@ -117,7 +124,8 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         The past day is marked as done. Otherwise, a node whose clock is behind could start a run that was due before
         the schedule existed.
         """
-        return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
+        past_day = cron.latest(now_ms - DAY_MS), now_ms
+        return cls(cron.expression, cron.timezone, spans=(past_day,), last_ms=last_ms)
 
     @property
     def last_job_id(self) -> str:
@@ -136,20 +144,35 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
 
     def started(self, cron: Cron, occurrence_ms: int) -> ScheduleState:
         """Return the new state after starting the run at ``occurrence_ms``, which must come from ``next_ms``."""
-        earlier = [span for span in self.spans if span[1] < occurrence_ms]
+        earlier = [(start_ms, end_ms) for start_ms, end_ms in self.spans if end_ms < occurrence_ms]
         later = self.spans[len(earlier) :]
-        skipped = cron.count_between(earlier[-1][1], occurrence_ms) if earlier else 0
-        # If no run was skipped, extend the previous time range. Otherwise, start a new range.
-        first_ms = earlier.pop()[0] if earlier and not skipped else occurrence_ms
+
+        # The run starts a new time range. If no run was skipped, it extends the previous range instead.
+        first_ms = occurrence_ms
+        skipped = 0
+        if earlier:
+            previous_start_ms, previous_end_ms = earlier[-1]
+            skipped = cron.count_between(previous_end_ms, occurrence_ms)
+            if not skipped:
+                earlier.pop()
+                first_ms = previous_start_ms
+
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
-            gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
-            # There are too many time ranges, so merge the two closest ones. Merging marks the time between them as
-            # done. The gap right after this run contains the upcoming runs, so exclude that gap.
-            gaps.pop(len(earlier), None)
-            at = min(gaps, key=gaps.__getitem__)
-            spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]
+            _merge_closest(spans, current=len(earlier))
         return replace(self, spans=tuple(spans), last_ms=occurrence_ms, skipped=self.skipped + skipped)
+
+
+def _merge_closest(spans: list[tuple[int, int]], current: int) -> None:
+    """Merge the two closest time ranges in place, which marks the time between them as done.
+
+    The gap after ``spans[current]`` is never chosen, because it contains the upcoming runs.
+    """
+    starts = [start_ms for start_ms, _ in spans]
+    ends = [end_ms for _, end_ms in spans]
+    candidates = [index for index in range(MAX_SPANS) if index != current]
+    closest = min(candidates, key=lambda index: starts[index + 1] - ends[index])
+    spans[closest : closest + 2] = [(starts[closest], ends[closest + 1])]
 
 
 def describe_overlap(function: str, job_id: str) -> str:

@@ -33,6 +33,7 @@ _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+# Each name follows a space, so that ``_abbreviated`` can search for the beginning of a name.
 _NAMES: Final = (
     " SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
     " JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
@@ -65,7 +66,8 @@ def interval_ms_of(expression: str) -> int | None:
         return None
     duration = expression.lower().removeprefix("@every")
     seconds = sum(int(count) * UNIT_S[unit[0]] for count, unit in _INTERVAL_PART.findall(duration))
-    if _INTERVAL_PART.sub("", duration) or not 0 < seconds <= MAX_INTERVAL_DAYS * UNIT_S["d"]:
+    unparsed = _INTERVAL_PART.sub("", duration)
+    if unparsed or not 0 < seconds <= MAX_INTERVAL_DAYS * UNIT_S["d"]:
         raise UsageError(
             f"schedule={expression!r:.100} needs an interval from 1s to {MAX_INTERVAL_DAYS}d: write whole numbers with "
             "the units s, m, h or d, such as '@every 1h30m'"
@@ -85,11 +87,13 @@ def cron_fields(expression: str) -> list[str]:
         words.insert(0, "0")
     if len(words) != len(Field):
         raise UsageError(f"{invalid} (wrong number of fields): {FORMAT}")
-    if has_seconds and words[Field.DAY] == "?" and re.match("[1-7]", words[Field.DOW]):
+    looks_like_quartz = has_seconds and words[Field.DAY] == "?"
+    if looks_like_quartz and re.match("[1-7]", words[Field.DOW]):
         raise UsageError(
             f"schedule={expression!r:.100} is ambiguous, because weekday 1 is Sunday in Quartz and Monday in cron: "
             "write names such as 'MON-FRI', or replace '?' with '*' for cron's numbers"
         )
+
     fields = []
     for field, word in zip(Field, words, strict=True):
         try:
@@ -121,7 +125,9 @@ def _translated(field: Field, term: str) -> str:
     last = field.int(span["last"])
     if first <= last:
         return term
-    if field is Field.HOUR and first <= 12 and last:
+
+    # The range wraps around, as "FRI-MON" does. But hours such as "9-5" may be meant for a 12-hour clock.
+    if field is Field.HOUR and first <= 12 and last > 0:
         raise UsageError(
             f"the hours {term!r} of the schedule are ambiguous: write '{first}-{last + 12}' to end at {last} pm, or "
             f"'{first}-23,0-{last}' to end at {last} am"
@@ -154,6 +160,8 @@ def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
                 f"does not run every {step} {unit}s: {word!r} starts again every {period}, and matches only {unit} "
                 f"{matched}. Write {interval}{matched!r} in that field if you mean that"
             )
+
+    # The days "1-7" with the weekday "MON" look like "the first Monday", but cron runs when either field matches.
     days = fields[Field.DAY]
     if days in _WEEKS_OF_MONTH and fields[Field.DOW].isalnum():
         weekday = fields[Field.DOW]
@@ -187,7 +195,8 @@ def _zone_advice(text: str, known: dict[str, str]) -> str:
     if respelled := known.get(text.replace(" ", "_")):
         return f"write {respelled!r}"
     offset = re.fullmatch(r"(?:utc|gmt)?([+-]\d\d?)(?::?00)?", text.replace(" ", ""))
-    if offset and (fixed := known.get(f"etc/gmt{-int(offset[1]):+}")):
+    fixed = known.get(f"etc/gmt{-int(offset[1]):+}") if offset else None
+    if fixed:
         return (
             f"write {fixed!r} for that fixed offset (these names invert the sign), or your region's 'Area/City' name "
             "to follow daylight saving time"

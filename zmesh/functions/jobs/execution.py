@@ -1,4 +1,18 @@
-"""Runs one attempt of a job on a worker. The code that records and replays the job's steps is in ``replay/``."""
+"""Runs one attempt of a job on a worker. The code that records and replays the job's steps is in ``replay/``.
+
+``Execution.run`` is the main path: ``_load``, then the job's function, then ``_store_outcome``. An attempt ends in one
+of these ways:
+
+- The function returns, and the job is done (``_store_result``).
+- The function raises or runs out of time, and the job is retried later or fails (``_store_failure``).
+- This worker's code cannot decode or replay the job, and leaves it to other workers (``_decline``).
+- The job is cancelled, and the function gets a grace period to clean up (``_on_cancel``).
+- The node is drained, and the job is requeued (``hand_over``).
+- Another worker has taken the job, so nothing is stored (``abandon``).
+
+The attempt's *claim* is its right to write to the job, and is *settled* by the transaction that ends the attempt. Its
+*journal* writes the history, and its *slot* is its share of the function's concurrency limit.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +105,9 @@ def current_scope() -> JobScope | None:
     """Return the current task's ``JobScope``, or None if the task is not part of a job that runs on this event loop."""
     job = RUNNING_JOB.get()
     scope = SCOPE.get()
-    return JobScope(job, scope) if isinstance(job, Execution) and scope is not None and job.is_running_here else None
+    if not isinstance(job, Execution) or scope is None:
+        return None
+    return JobScope(job, scope) if job.is_running_here else None
 
 
 class Execution(JobInvocation):
@@ -142,7 +158,9 @@ class Execution(JobInvocation):
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
         # the job's own cleanup code leaves running.
         self._subprocesses: list[Subprocess] = []
-        self._storing_timeout: asyncio.Task[None] | None = None
+        # After ``abort``, this task stores the failure, and the function's own outcome is ignored.
+        self._abort_task: asyncio.Task[None] | None = None
+        # ``hand_over`` keeps the record and the writes of its transaction here.
         self._handover: tuple[JobRecord, list[Operation]] | None = None
         if record.state is JobState.CANCELLED:
             self.claim.note_cancelled(revision)
@@ -163,7 +181,9 @@ class Execution(JobInvocation):
     @property
     def is_suspended(self) -> bool:
         """Whether the job is idle, has no pending writes, and is marked as suspended in the store."""
-        if self.slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
+        if self.slot.is_needed or self.is_stopped:
+            return False
+        if not (self._journal.is_flushed and self._log.is_flushed):
             return False
         return self.claim.is_stored_as_suspended and self._output.is_flushed
 
@@ -195,19 +215,26 @@ class Execution(JobInvocation):
         outcome: StoredResult | BaseException | None = None
         try:
             self._lifecycle.start()
-            set_label(self.record.uid, self._context.server.retry_policy, began + (limit_s or inf), self.function)
+            # The label names the job in the stack, so that a supervisor can identify it if the process hangs.
+            deadline = began + (limit_s or inf)
+            set_label(self.record.uid, self._context.server.retry_policy, deadline, self.function)
             try:
                 outcome = await labelled(run_awaitable)(self._call_function(data))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # Any error is the job's outcome.
-                if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self.claim.is_cancelled:
+                is_task_cancelled = isinstance(error, asyncio.CancelledError) and is_cancelled()
+                if is_task_cancelled and not self.claim.is_cancelled:
                     # The task was cancelled but the job was not, as in a shutdown. Stop without storing a failure.
                     self._lifecycle.stop()
                 outcome = error
             except SystemExit as error:  # A validator or a serializer may call ``sys.exit``.
                 outcome = as_failure(error)
+
             self._lifecycle.end()
             self._count_attempt(outcome, began)
-            await (self._storing_timeout or self._store_outcome(outcome))
+            if self._abort_task is None:
+                await self._store_outcome(outcome)
+            else:
+                await self._abort_task
             if self.claim.is_settled:
                 await self.claim.discard_uploads()
         finally:
@@ -224,22 +251,26 @@ class Execution(JobInvocation):
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
         """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
         history = self._runtime.history.series(self.function, "jobs")
-        if self._storing_timeout or isinstance(outcome, Exception):
+        if self._abort_task or isinstance(outcome, Exception):
             history.record_error(began)
         elif not isinstance(outcome, BaseException):
             history.record(began)
 
     async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
+        """Load the job, run its function in the root scope, and return the encoded result."""
         server = self._context.server
         tracing = self._runtime.tracing
         with JobWork(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
                 self.claim.update(trace=headers)  # Later attempts continue this trace.
+
             arguments = await self._load(data)
-            self._root = root = Scope(self._attempt)
+            root = Scope(self._attempt)
+            self._root = root
             if self.claim.is_cancelled:
                 root.notice_cancel()
+
             RUNNING_JOB.set(self)
             self._log.capture()
             try:
@@ -248,9 +279,12 @@ class Execution(JobInvocation):
             except Exception:
                 await self._let_steps_finish(root)
                 raise
+
+            # A reader of the job's output stops when the job is done, so the output must be complete before that.
             if self._output.size_bytes:
                 self._output.supersede_running_steps()
                 await self._journal.flush_shielded()
+            # Only tests with ``restart_after_every_step`` set ``restart``. There, an unreplayed step fails the job.
             if self._attempt.restart is not None:
                 self._report_unreplayed_steps()
             return encode_result(server.signature, returned)
@@ -263,6 +297,7 @@ class Execution(JobInvocation):
         self._earlier_attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         if record.missing_function:
             await self._wait_for_worker(record.missing_function)
+
         # A cancelled job is run only to let it clean up. If it has recorded nothing, skip its function.
         if self.claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
@@ -273,18 +308,23 @@ class Execution(JobInvocation):
                 f"the job's worker crashed or stalled {record.crashes} times without completing a step. The job may be "
                 "crashing the process, running out of memory, or blocking the event loop: check the workers' logs"
             )
+
         self._caller, payload = caller_of(values[JOB_ARGUMENTS])
         try:
             arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
         limit = self._context.settings.key_limit
-        if limit is not None and not (record.concurrency_key or self.claim.is_cancelled):
+        lacks_key = not record.concurrency_key and not self.claim.is_cancelled
+        if limit is not None and lacks_key:
             await self._requeue_with_key(limit, arguments.values)
+
         # ``Job.unblock`` lets one attempt diverge from the job's history. Clear the flag, so that later attempts are
         # checked again.
         if record.is_unblocked:
             self.claim.update(is_unblocked=False)
+
+        # Store the defaults that decoding has filled in, so that later attempts get the same arguments.
         if arguments.completion is not None:
             self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.completion))
         if arguments.is_volatile:
@@ -326,6 +366,7 @@ class Execution(JobInvocation):
         Steps are still running if, for example, only one branch of a ``gather`` has failed.
         """
         if self._lifecycle.state is AttemptState.RUNNING:
+            # Closing the scope may release the slot. The extra hold delays that until the scope is fully closed.
             self.slot.hold()
             root.close()
             self.slot.release()
@@ -363,6 +404,7 @@ class Execution(JobInvocation):
         return replace(record, began_ms=0, data_bytes=data_bytes), writes
 
     async def _decline(self, reason: str, *, is_blocked: bool) -> None:
+        """Requeue a job that this worker's code cannot run, so that a worker with other code can try it."""
         record = declined(self.record, reason, is_blocked=is_blocked)
         record, writes = self._end_attempt(record, "blocked", error_text=record.obstacle)
         await self.claim.requeue(record, *writes)
@@ -375,6 +417,8 @@ class Execution(JobInvocation):
         keys = self._store.keys
         prefix = self._journal.prefix
         self._report_unreplayed_steps()
+
+        # Collect what is kept of the job. ``size`` counts toward the storage limit for finished jobs.
         writes: list[Operation] = [Put(keys.result + self.job_id, result.packed)]
         size = len(result.packed)
         if result.json is not None:
@@ -387,20 +431,29 @@ class Execution(JobInvocation):
             size += len(timeline)
         log = self._log.close()
         writes += log
+
+        # Delete as much of the other data as fits into the same transaction.
         data_keys, kept_bytes = self._unneeded_keys()
         size += kept_bytes + sum(len(write.value) for write in log)
         writes += map(Delete, data_keys[:MAX_DELETES])
         # Look up any values from ``Job.answer`` that the job never used, so that they can be deleted below.
         writes.append(Range(prefix + JOB_ANSWER))
+
+        # ``has_data`` tells ``JobRetention`` whether it must look for data keys when the job expires.
         record = replace(without_error(without_worker_fields(self.record)), state=JobState.DONE, data_bytes=0)
-        has_more = len(data_keys) > MAX_DELETES or result.json is not None or record.question_number > 0
-        has_data = has_more or kept_bytes > 0 or record.starts > 1
+        may_leave_keys = len(data_keys) > MAX_DELETES or record.question_number > 0
+        keeps_data = result.json is not None or kept_bytes > 0
+        has_earlier_attempts = record.starts > 1
+        has_data = may_leave_keys or keeps_data or has_earlier_attempts
         done = await self._end_job(record, size, *writes, has_data=has_data, has_log=bool(log))
-        if done is not None:
-            answers = [answer.key for answer in page_at(done, -1).items]
-            await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
-            if self._journal.data_bytes > VALUE_BYTES:
-                await retry_until_available(collect_chunks, self._store.strong, prefix)
+        if done is None:
+            return
+
+        # Delete the remaining data, and the chunks of any large values.
+        answers = [answer.key for answer in page_at(done, -1).items]
+        await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
+        if self._journal.data_bytes > VALUE_BYTES:
+            await retry_until_available(collect_chunks, self._store.strong, prefix)
 
     def _unneeded_keys(self) -> tuple[list[str], int]:
         """Return the data keys to delete when the job is done, and the size of the data that is kept."""
@@ -435,9 +488,8 @@ class Execution(JobInvocation):
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             # Report the first exception of the group, because the group's own message does not say what failed.
             error = error.exceptions[0]
-        # A job that was resumed with ``Job.unblock`` may use an exception attribute that is missing from its history.
-        # That raises ``UnrecordedValue``. The job is then requeued below, so that the failed step runs again.
-        is_unrecorded = isinstance(error, UnrecordedValue)
+
+        # Finish the history, and record the attempt with its error.
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
         writes = self._journal.take_batch()
@@ -449,21 +501,23 @@ class Execution(JobInvocation):
             record, "failed", error_type=error_type, error_text=text, traceback=traceback
         )
         writes += attempt_writes
-        waits = is_unrecorded or is_store_outage(error)
-        if isinstance(error, NetworkError) and error.is_outage_timeout and not isinstance(error, server.raises):
+
+        # Some errors are not the job's fault, so they do not use up a retry. One is ``UnrecordedValue``: after
+        # ``Job.unblock``, the job has used a part of an exception that its history lacks, so the step must run again.
+        is_free_retry = isinstance(error, UnrecordedValue) or is_store_outage(error)
+        is_expected = isinstance(error, server.raises)
+        if isinstance(error, NetworkError) and error.is_outage_timeout and not is_expected:
             # The job's call may be what crashes its workers, so their losses add up from one attempt to the next.
             record = replace(record, crashes=self._journal.crashes_since_result + error.lost_workers)
-            waits = may_retry and record.crashes < self._context.max_crashes
-            if waits and error.missing_function and not self._store.catalog.can_call(error.missing_function):
-                record = replace(record, missing_function=error.missing_function)
-        # These errors are not the job's fault, so they do not use up a retry.
-        if waits:
-            pause_s = 0 if record.missing_function else OUTAGE_BACKOFF.longest_s
-            wakes_ms = self._runtime.wall_ms() + int(pause_s * 1000)
-            obstacle = "" if is_unrecorded else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
-            waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
-            await self.claim.requeue(waiting, *writes)
+            is_free_retry = may_retry and record.crashes < self._context.max_crashes
+            missing = error.missing_function
+            if is_free_retry and missing and not self._store.catalog.can_call(missing):
+                record = replace(record, missing_function=missing)
+        if is_free_retry:
+            await self.claim.requeue(self._waiting_record(record, error), *writes)
             return
+
+        # The failure counts against the job. A final error, such as one that the function declares, is not retried.
         record = replace(record, error_type=error_type, error_text=text, details=None, crashes=0)
         has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
         is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
@@ -474,12 +528,24 @@ class Execution(JobInvocation):
             is_final = True
         else:
             logger.error("job %r of %s raised an exception", self.job_id, self.function, exc_info=raised)
+
         record = replace(record, failures=record.failures + 1)
-        if is_final or not may_retry or record.failures > server.retry_policy.retries:
+        has_retries_left = may_retry and record.failures <= server.retry_policy.retries
+        if is_final or not has_retries_left:
             await self._end_job(replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
         else:
             wakes_ms = self._runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
             await self.claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
+
+    def _waiting_record(self, record: JobRecord, error: BaseException) -> JobRecord:
+        """Return the record that requeues a job after an error that is not its fault."""
+        # A missing function needs no delay here, because the next attempt waits in ``_wait_for_worker``.
+        pause_s = 0 if record.missing_function else OUTAGE_BACKOFF.longest_s
+        wakes_ms = self._runtime.wall_ms() + int(pause_s * 1000)
+        obstacle = ""
+        if not isinstance(error, UnrecordedValue):
+            obstacle = encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
+        return replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
 
     async def _end_job(
         self, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
@@ -503,9 +569,10 @@ class Execution(JobInvocation):
         if self._lifecycle.state is AttemptState.RUNNING:
             self.stop()
             storing = self.claim.stop_on_error(self._store_failure(error))
-            self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
+            self._abort_task = self._context.tasks.spawn(storing, "job time limit")
 
     def _stacks(self) -> list[Frames]:
+        """Return the stacks of the attempt's tasks and threads. A thread is recognized by the log in its context."""
         threads = call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(CURRENT_LOG) is self._log)
         return [*map(task_stack, self._lifecycle.tasks()), *threads]
 
@@ -524,11 +591,12 @@ class Execution(JobInvocation):
         if self._lifecycle.state is AttemptState.RUNNING:
             self._note_subprocesses()
             self._lifecycle.request_cancel()
-            self._lifecycle.spawn(self._limit_cleanup, "job cleanup deadline")
+            self._lifecycle.spawn(self._enforce_cleanup_deadline, "job cleanup deadline")
             if self._root is not None:
                 self._root.notice_cancel()
 
-    async def _limit_cleanup(self) -> None:
+    async def _enforce_cleanup_deadline(self) -> None:
+        """Stop a cancelled job that has not ended within the grace period."""
         grace_s = self._context.grace_s
         self.slot.hold()
         try:
@@ -541,6 +609,7 @@ class Execution(JobInvocation):
                     await asyncio.sleep(0)
         finally:
             self.slot.release()
+
         await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
@@ -661,11 +730,14 @@ class Execution(JobInvocation):
     async def spawn(
         self, function: str, job_id: str | None, payload: bytes, call: Step, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
+        """Spawn a child job as a recorded operation. Returns the child's id, and whether the child is new."""
         scope = self._scope()
+        # Without a given id, the id is derived from these bytes, so that every attempt finds the same child.
         generated_from = b""
         if job_id is None:
             spelling = f"spawn {function} ".encode() + payload
-            spawn = Call(b"spawn " + call.identity, None, spelling, checksums=call.checksums(scope.objects.is_in_use))
+            identity = b"spawn " + call.identity
+            spawn = Call(identity, spelling=spelling, checksums=call.checksums(scope.objects.is_in_use))
             generated_from = child_identity(function, payload)
             job_id = scope.next_key(generated_from)
         else:
@@ -686,6 +758,7 @@ class Execution(JobInvocation):
     async def retry_call(
         self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
     ) -> T:
+        """Repeat a remote call that has raised ``error``, for as long as an outage is the cause, up to ``limit_s``."""
         scope = self._scope()
         with closing(Outage(self._attempt, f"its call of {function}", limit_s)) as outage:
             while outage.covers(error) and not self.is_stopped:
@@ -696,6 +769,7 @@ class Execution(JobInvocation):
                     return await call()
                 except NetworkError as next_error:
                     error = next_error
+
         if isinstance(error, HandlerFailed) and error.agent_id is not None and not error.is_expected:
             node = self._store.catalog.node_of(error.agent_id)
             if node is not None:

@@ -288,10 +288,10 @@ class Jobs:
             {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
         )
         tags = dict(tags or {})
-        texts = [owner, *tags, *tags.values()]
-        if not all(isinstance(each, str) for each in texts) or not isinstance(arguments, bytes):
+        tag_texts = [*tags, *tags.values()]
+        if not all(isinstance(text, str) for text in (owner, *tag_texts)) or not isinstance(arguments, bytes):
             raise UsageError("a job's arguments must be bytes, and its owner and tags must be strings")
-        if len(owner) > MAX_OWNER_CHARS or sum(map(len, texts[1:])) > MAX_TAG_CHARS:
+        if len(owner) > MAX_OWNER_CHARS or sum(map(len, tag_texts)) > MAX_TAG_CHARS:
             raise UsageError(
                 f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
             )
@@ -363,7 +363,7 @@ class Jobs:
         ``BacklogFull``, the jobs that were already retried stay queued. An unknown function logs a warning.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
-        return _logged(await self._node.retry_all(wanted, dry_run=bool(dry_run)))
+        return _count_or_warn(await self._node.retry_all(wanted, dry_run=bool(dry_run)))
 
     async def cancel_all(
         self,
@@ -381,7 +381,7 @@ class Jobs:
         ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
-        return _logged(await self._node.cancel_all(wanted, dry_run=bool(dry_run)))
+        return _count_or_warn(await self._node.cancel_all(wanted, dry_run=bool(dry_run)))
 
     async def counts(self) -> builtins.list[JobCounts]:
         """Count the jobs of each function by state. This uses the same cache as ``list``."""
@@ -392,7 +392,7 @@ class Jobs:
         return await self._catalog.schedules()
 
 
-def _logged(count_or_warning: int | str) -> int:
+def _count_or_warn(count_or_warning: int | str) -> int:
     if isinstance(count_or_warning, int):
         return count_or_warning
     import logging  # It is slow to import, and needed only here.

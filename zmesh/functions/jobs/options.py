@@ -38,7 +38,7 @@ _CALL_ONLY_OPTIONS: Final = {
 
 
 class JobOptions(NamedTuple):
-    """See ``CallOptions``."""
+    """The validated options of one job. ``CallOptions`` documents each field."""
 
     priority: MessagePriority = MessagePriority.NORMAL
     delay_s: float | None = None
@@ -65,7 +65,8 @@ class RetryPolicy(NamedTuple):
         """
         import random  # Only workers need it, and a client starts sooner without it.
 
-        return ceil(self.backoff.pause_s(failures, random.Random(ascii((identity, failures)))) * 1000)
+        seed = ascii((identity, failures))
+        return ceil(self.backoff.pause_s(failures, random.Random(seed)) * 1000)
 
 
 NO_OPTIONS: Final = JobOptions()
@@ -137,7 +138,8 @@ def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
     """
     if not given:
         return NO_OPTIONS
-    if given.get("to") not in (None, Capability(function, Choice.LEAST_OUTSTANDING)):
+    any_worker = Capability(function, Choice.LEAST_OUTSTANDING)
+    if given.get("to") not in (None, any_worker):
         is_named = isinstance(given["to"], Capability) and given["to"].node is not None
         option = "node" if is_named else "to"
         raise UsageError(

@@ -51,7 +51,8 @@ FORMAT_5: Final = 5
 # A job links to each job that it has spawned with a key below its data: this prefix, followed by "FUNCTION/ID".
 JOB_CHILD: Final = "child "
 MAX_OBSTACLE_CHARS: Final = 4096
-# All workers share this many departure keys. After a hash collision, an attempt that has moved is listed as lost.
+# A worker that shuts down gracefully writes its name to one of this many keys (see ``JobKeys.departure``). If another
+# worker overwrites that key, the only harm is that an attempt is listed as "lost" instead of "moved".
 DEPARTURE_KEYS: Final = 256
 T = TypeVar("T")
 
@@ -125,7 +126,9 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     @property
     def is_declined(self) -> bool:
         """Whether the last worker that claimed the job could not run it: it is blocked, or cannot be decoded."""
-        return bool(self.declined_by and self.obstacle) and not (self.worker or self.wakes_ms or self.has_ended)
+        if not (self.declined_by and self.obstacle):
+            return False
+        return not (self.worker or self.wakes_ms or self.has_ended)
 
     @property
     def is_hidden(self) -> bool:
@@ -366,9 +369,11 @@ class JobKeys:
         has_only_log = has_log and not has_data
         size += ENDED_JOB_BYTES + len(value)
         ended = EndedJob(job_id, size, has_data or has_log, is_done, parent_key_of(record), has_only_log)
+        open_key = self.open + job_id
+        open_write: Operation = Delete(open_key) if cleanup is None else Put(open_key, write_open_record(cleanup))
         return (
             *self.count_writes("out", record),
-            Delete(self.open + job_id) if cleanup is None else Put(self.open + job_id, write_open_record(cleanup)),
+            open_write,
             Put(self.status + job_id, value),
             Put(self.end_key(record), _encode(ended)),
         )
@@ -385,7 +390,10 @@ def children_in(data: Iterable[KeyValue], prefix: str) -> dict[tuple[str, str], 
 
 
 def parent_key_of(record: JobRecord) -> str:
-    """The key of the arguments of a job's parent, which are deleted when the parent is done or removed; or ""."""
+    """Return a key that exists for as long as the job's parent may still run, or "" if the job has no parent.
+
+    It is the key of the parent's arguments, which are deleted when the parent is done or removed.
+    """
     if not record.parent:
         return ""
     function = record.parent.partition("/")[0]
@@ -403,6 +411,11 @@ def unchanged(key: str, revision: int) -> Compare:
 def absent(key: str) -> Compare:
     """The condition that a key does not exist."""
     return unchanged(key, 0)
+
+
+def deleted_entry(key: str, revision: int) -> KeyValue:
+    """The entry that a watch delivers for a key that was deleted at this revision. Its ``version`` is 0."""
+    return KeyValue(key, b"", 0, revision, 0, 0)
 
 
 def page_at(done: TxnDone, index: int) -> ReadResult:

@@ -42,7 +42,8 @@ PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
 # Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
 BATCH: Final = MAX_TXN_OPERATIONS // 5
-_ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
+# This entry marks a partly deleted job: its status is gone, but its data may remain.
+_ONLY_DATA_LEFT: Final = EndedJob(job_id="", size=0, has_data=True)
 
 
 class JobRetention:
@@ -95,7 +96,9 @@ class JobRetention:
                 limit_bytes = self._budget.function_limit_bytes
                 expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
                 is_within_count = len(entries) - len(expired) < MAX_RETAINED_JOBS
-                expired = await self._unneeded(expired)
+                expired = await self._deletable(expired)
+
+                # If neither their number nor their age explains the deletion of some jobs, the size limit does.
                 oldest_key = self._cutoff_key(RETENTION_MS)
                 if is_within_count and any(job.job_id and entry.key >= oldest_key for entry, job in expired):
                     setting = self._budget.function_limit_setting
@@ -115,7 +118,9 @@ class JobRetention:
     async def delete_early(self, entries: Sequence[KeyValue]) -> None:
         """Delete the finished jobs in ``entries`` to free space. Jobs that finished very recently are kept."""
         recent_key = self._cutoff_key(RECLAIM_AFTER_MS)
-        if expired := await self._unneeded([(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]):
+        old_enough = [(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]
+        expired = await self._deletable(old_enough)
+        if expired:
             await self._record_cause(f"the store used {self._budget.usage}: raise store_limit_bytes or etcd's quota")
             await self._delete_in_batches(expired)
 
@@ -129,15 +134,15 @@ class JobRetention:
         await retry_until_available(collect_chunks, self._store, self._keys.root)
 
     def _cutoff_key(self, age_ms: int) -> str:
-        """Finished jobs with smaller keys than this one are older than ``age_ms``."""
+        """Return the key that splits the list of finished jobs: those with smaller keys are older than ``age_ms``."""
         cutoff_ms = self._runtime.wall_ms() - age_ms - self._clock_steps.skipped_ms(age_ms)
         return f"{self._keys.ended}{cutoff_ms:015d}"
 
-    async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
+    async def _deletable(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
         # For each parent, this says whether it may still run, or is None if the policy forbids checking. In that last
-        # case, the child is kept until it reaches the age limit.
+        # case, the child is kept until it reaches the age limit. The key "" stands for jobs without a parent.
         exists: dict[str, bool | None] = {"": False}
         for batch in slices(parent_keys, MAX_TXN_OPERATIONS):
             # Usually all parents have finished, so check the whole batch at once before checking each parent.
@@ -171,7 +176,7 @@ class JobRetention:
         writes: list[Operation] = []
         with_data = []
         for entry, job in batch:
-            uid = entry.key.rpartition(" ")[2]
+            _, _, uid = entry.key.rpartition(" ")
             writes.append(Delete(keys.timeline + uid))
             if job.job_id:
                 writes.append(Delete(keys.status + job.job_id))
@@ -187,6 +192,7 @@ class JobRetention:
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
                 writes.append(Delete(entry.key))
+
         conditions = tuple(unchanged(entry.key, entry.mod_revision) for entry, _ in batch)
         done = await retry_until_available(self._store.transact, Txn(conditions, tuple(writes)), STORE_TIMEOUT_S)
         if not done.succeeded:
@@ -200,13 +206,15 @@ class JobRetention:
 
 async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
     """Make room in a store that is nearly full, by deleting the oldest finished jobs among several functions."""
+    # List the jobs beyond each function's guaranteed share, the oldest first. An empty key disables the age limit.
     ended = []
     for retention in retentions:
         entries = await retention.entries()
         if budget.guaranteed_retention_bytes:
             entries = [entry for entry, _ in expired_jobs(entries, "", budget.guaranteed_retention_bytes)]
         ended += [(entry, retention) for entry in entries]
-    ended.sort(key=lambda pair: pair[0].key.rpartition("/")[2])
+    ended.sort(key=_by_end_time)
+
     usage = budget.usage
     spare_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
     excess_bytes = min(spare_bytes, usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes)
@@ -219,6 +227,12 @@ async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> No
         await retention.delete_early(entries)
 
 
+def _by_end_time(candidate: tuple[KeyValue, JobRetention]) -> str:
+    entry, _ = candidate
+    _, _, time_and_uid = entry.key.rpartition("/")
+    return time_and_uid
+
+
 def _job_of(entry: KeyValue) -> EndedJob:
     return decode_or_none(entry.value, EndedJob) or _ONLY_DATA_LEFT
 
@@ -229,17 +243,22 @@ def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int)
     others: list[tuple[KeyValue, EndedJob]] = []
     for entry in reversed(entries):
         job = _job_of(entry)
+        # Earlier versions do not store ``is_done``. They keep data mainly for jobs that have not succeeded.
         is_done = not job.has_data if job.is_done is None else job.is_done
-        (done if is_done else others).append((entry, job))
+        category = done if is_done else others
+        category.append((entry, job))
+
     expired = []
     # In each category, keep the newest jobs that fit into its share of the limit. The very newest is kept whatever its
     # size.
-    for jobs, rest in (done, others), (others, done):
-        rest_bytes = sum(job.size for _, job in rest[:MAX_RETAINED_JOBS])
-        free_bytes = max(limit_bytes // 2, limit_bytes - rest_bytes)
+    for jobs, other_category in (done, others), (others, done):
+        other_bytes = sum(job.size for _, job in other_category[:MAX_RETAINED_JOBS])
+        free_bytes = max(limit_bytes // 2, limit_bytes - other_bytes)
         for newer_jobs, (entry, job) in enumerate(jobs):
             free_bytes -= job.size
             is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and free_bytes < 0)
-            if is_over_limit or entry.key < oldest_key or not job.job_id:
+            is_too_old = entry.key < oldest_key
+            is_partly_deleted = not job.job_id
+            if is_over_limit or is_too_old or is_partly_deleted:
                 expired.append((entry, job))
     return sorted(expired, key=lambda pair: pair[0].key)

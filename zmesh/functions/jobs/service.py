@@ -52,7 +52,12 @@ MAX_STORES: Final = 1024
 
 
 class JobService:
-    """The local backend of ``Jobs``. It also owns the node's job stores and job workers."""
+    """The local backend of ``Jobs``. It also owns the node's job stores and job workers.
+
+    Each function has its own ``JobStore``, which this class creates on first use. A query about all functions reads
+    their names from a directory in the Raft store, keeps those that the access policy lets this node see, and asks the
+    store of each. The ``WorkerSupervisor`` exists only once the node serves a durable function.
+    """
 
     def __init__(self, node: NodeParts, catalog: Catalog, store_of: Callable[[str], Awaitable[JobStore]]) -> None:
         """``store_of`` returns a function's store on the network's current node, so that handles survive a rejoin."""
@@ -92,6 +97,8 @@ class JobService:
     async def spawn(
         self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
     ) -> tuple[str, bool]:
+        """Validate a job's arguments, and store the job. Returns its id, and whether it is new."""
+
         async def check_and_enqueue() -> tuple[str, bool]:
             await self.check_with_worker(function, arguments)
             return await self.enqueue(function, arguments, job_id, options, owner, tags)
@@ -128,20 +135,24 @@ class JobService:
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
         is_known = self._catalog.workers(function) or await self._function_names(function)
-        if not (is_known or await self._catalog.discover(function, self._node.config.request_timeout_s)):
-            raise self._catalog.unknown(function)
-        if not await self._catalog.check_job(function, arguments):
+        if not is_known:
+            is_discovered = await self._catalog.discover(function, self._node.config.request_timeout_s)
+            if not is_discovered:
+                raise self._catalog.unknown(function)
+
+        is_checked = await self._catalog.check_job(function, arguments)
+        if not is_checked:
             _check_is_map(function, arguments)
 
     async def find(self, job_id: str) -> str:
         """Return the name of the function that has a job with this id. Raises ``UnknownJob`` or ``UsageError``."""
-        found = await self._generated_by(job_id)
+        found = await self._find_by_suffix(job_id)
         if not found:
             functions = await self._function_names()
             self._functions_by_suffix = {}
             for function in functions:
                 self._functions_by_suffix.setdefault(id_suffix(function), []).append(function)
-            found = await self._generated_by(job_id) or await self._having(job_id, functions)
+            found = await self._find_by_suffix(job_id) or await self._functions_with_job(job_id, functions)
         if len(found) > 1:
             reason = f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too"
             raise UsageError(reason).with_case("ambiguous_job")
@@ -151,29 +162,32 @@ class JobService:
             raise UnknownJob(f"job {job_id!r} was not found{why}")
         return found[0]
 
-    async def _generated_by(self, job_id: str) -> builtins.list[str]:
+    async def _find_by_suffix(self, job_id: str) -> builtins.list[str]:
         """Look up a generated job id by its suffix. Returns a list with the job's function, or an empty list."""
-        for function in filter(self._is_visible, self._functions_by_suffix.get(job_id[-ID_SUFFIX_CHARS:], ())):
+        candidates = self._functions_by_suffix.get(job_id[-ID_SUFFIX_CHARS:], ())
+        for function in filter(self._is_visible, candidates):
             status = await self._store(function).value(JobKeys(function).status + job_id)
             record = None if status is None else read_record(status)
             if record is not None and record.uid == job_id:
                 return [function]
         return []
 
-    async def _having(self, job_id: str, functions: builtins.list[str]) -> builtins.list[str]:
+    async def _functions_with_job(self, job_id: str, functions: builtins.list[str]) -> builtins.list[str]:
         """The functions that have a job with this id. All are read in one round trip."""
         timeout_s = self._runtime.with_min_wait(STORE_TIMEOUT_S)
         reads = [Get(JobKeys(function).status + job_id) for function in functions]
         batches = slices(reads, MAX_TXN_OPERATIONS)
         replies = await asyncio.gather(*(self._strong.read(tuple(batch), timeout_s) for batch in batches))
         pages = [page_at(done, index) for done in replies for index in range(len(done.answers))]
+        # ``more`` is set if the key exists, but has not fitted into the reply.
         return [function for function, page in zip(functions, pages, strict=True) if page.items or page.more]
 
     async def list(self, wanted: JobFilter, limit: int, before: str) -> builtins.list[JobStatus]:
         lists = []
         for store in await self._stores_for(wanted):
             lists.append(await store.index.newest(wanted, int(before) if before else inf, limit))
-        return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
+        newest_first = merge(*lists, key=lambda status: -int(status.cursor))
+        return [*islice(newest_first, limit)]
 
     async def retry_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str:
         check_bulk_filter(wanted, "retry", RETRYABLE)
@@ -186,6 +200,7 @@ class JobService:
         return await self._total_or_warning(counts, wanted.function)
 
     async def _total_or_warning(self, counts: builtins.list[int], function: str | None) -> int | str:
+        """Return the number of affected jobs, or the text of a warning if ``function`` is unknown."""
         if counts or function is None:
             return sum(counts)
         return unknown_function_warning(function, await self._function_names()) or 0

@@ -68,7 +68,7 @@ class KeyLimit(NamedTuple):
 
 
 class JobSettings(NamedTuple):
-    """See ``@zmesh.function``."""
+    """The parsed job options of one function. ``@zmesh.function`` documents each of them."""
 
     cron: Cron | None = None
     rate_limit: StartRate | None = None

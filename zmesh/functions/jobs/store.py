@@ -1,4 +1,10 @@
-"""``JobStore``: the transactions by which callers spawn, read, await and change the jobs of one function."""
+"""``JobStore``: the transactions by which callers spawn, read, await and change the jobs of one function.
+
+Nearly every change has the same form: read the job's record, and write the new one with ``Txn(conditions, writes,
+otherwise)``. The conditions say that the record is unchanged. If they fail, the reads in ``otherwise`` show why, and
+the method raises or tries again. ``item_at`` and ``page_at`` pick the result of one read by its position in the
+transaction. ``records.py`` describes the keys.
+"""
 
 from __future__ import annotations
 
@@ -123,6 +129,10 @@ NEEDS_LATER_WORKER: Final = (
     "no worker can replay the job's history, because all run an earlier version of zmesh: start one with this version"
 )
 EARLIER_ATTEMPT: Final = "the job is waiting for its earlier attempt to end: restart that worker if it hangs"
+# A job that does not exist yet has this status revision.
+_NO_STATUS: Final = 0
+# A W3C traceparent header, "00-TRACE_ID-SPAN_ID-FLAGS", has the trace id at this place.
+_TRACE_ID: Final = slice(3, 35)
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
 
 
@@ -249,12 +259,15 @@ class JobStore(ABC):
         with self.runtime.tracing.work(f"spawn {self.function}"):
             record = self._new_record(arguments, owner, tags, options)
             job_id = job_id or record.uid
+            # A child job reserves nothing from the store's size budget.
             size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
             write = self._put_arguments(record, arguments)
             try:
                 with await self.strong.budget.admit(size, self.timeout_s) as refusal:
                     if not refusal:
-                        return job_id, await self._admit(job_id, record, 0, (write,), parent)
+                        is_new = await self._admit(job_id, record, _NO_STATUS, (write,), parent)
+                        return job_id, is_new
+                # The store is full, but that is no error if the job already exists.
                 if await self.value(self.keys.status + job_id) is None:
                     raise BacklogFull(f"cannot submit a job of {self.function}: {refusal}")
             except MinorityPartition as error:
@@ -270,7 +283,8 @@ class JobStore(ABC):
         record = replace(self._new_record(arguments, "", {}, NO_OPTIONS), start_ms=due_ms, trace={})
         try:
             await self._check_budget(job_id)
-            return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments), write), None, guards)
+            writes = self._put_arguments(record, arguments), write
+            return await self._admit(job_id, record, _NO_STATUS, writes, parent=None, guards=guards)
         except GuardFailed:
             return False
 
@@ -335,10 +349,12 @@ class JobStore(ABC):
             guards = (*guards, parent.fence)
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
+
         conditions = [unchanged(status_key, revision), *guards]
         reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in guards)]
         writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
         size = backlog_bytes(record.backlog_class)
+        # The first try of a large job fails on purpose, to check for room before the arguments are uploaded.
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
@@ -353,7 +369,9 @@ class JobStore(ABC):
                     needs_new_grant = False
                 # Check the quota on each try, because concurrent spawns of the same owner may have used it up.
                 if record.owner:
-                    await self._check_quota(record.owner, None if revision else job_id)
+                    new_id = job_id if revision == _NO_STATUS else None
+                    await self._check_quota(record.owner, new_id)
+
                 otherwise = tuple(reads)
                 # On this node's first spawn, add the function to the store's list of functions. That first transaction
                 # always fails, because the node has not read the queue's size yet. So add the write to ``otherwise``,
@@ -367,13 +385,16 @@ class JobStore(ABC):
                     self.record_revision(done.revision)
                     self._last_spawn = job_id, done.revision
                     return True
+
+                # Find out from ``reads`` which condition has failed. If it was only ``has_room``, try again.
                 if _revision_at(done, 0) != revision:
                     return False
                 for index, guard in enumerate(guards, start=2):
                     if guard != unchanged(guard.key, _revision_at(done, index)):
                         raise GuardFailed
-                self._update_backlog(page_at(done, 1).items)
-                self.backlog.grant(record.backlog_class, page_at(done, 1).items)
+                counters = page_at(done, 1).items
+                self._update_backlog(counters)
+                self.backlog.grant(record.backlog_class, counters)
 
     def _update_backlog(self, counters: Sequence[KeyValue]) -> None:
         self.backlog.limit_bytes = self.strong.budget.function_limit_bytes
@@ -416,7 +437,9 @@ class JobStore(ABC):
         return JobSnapshot(record, status, item_at(done, 1), done.revision)
 
     async def _decode_or_explain(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
-        if status is None and (cause := await self.value(self.keys.pruned)):
+        """Decode a job's status. If it is missing, the error says why finished jobs were last deleted early."""
+        cause = await self.value(self.keys.pruned) if status is None else None
+        if cause:
             raise UnknownJob(f"{self.function} has no job {job_id!r}: {cause.decode(errors='replace')}")
         return self._decode(job_id, status)
 
@@ -438,12 +461,19 @@ class JobStore(ABC):
         A dead worker stays registered until another worker removes it or its lease expires, so this method filters out
         dead workers.
         """
-        names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
-        self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
+        live: dict[str, bytes] = {}
+        for entry in entries:
+            name = entry.key.removeprefix(self.keys.worker)
+            process, _, _ = name.rpartition(" ")
+            if not self._processes.has_ended(process):
+                live[name] = entry.value
+        self._workers = frozenset(live)
+
         before = self._lacks_workers, self.stall_reason, self.worker_format
-        values = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
-        self.stall_reason = min(map(stall_reason_of, values), default="")
-        self.worker_format = max((value[0] if value else 0 for value in values), default=JOB_FORMAT)
+        # The minimum is the empty string unless every worker is stalled.
+        self.stall_reason = min(map(stall_reason_of, live.values()), default="")
+        # A registration begins with the worker's storage format. That of an older worker is empty.
+        self.worker_format = max((value[0] if value else 0 for value in live.values()), default=JOB_FORMAT)
         self._lacks_workers = not (self._workers or self.catalog.has_new_worker(self.function, REGISTRATION_S))
         if before != (self._lacks_workers, self.stall_reason, self.worker_format) and self._is_watching:
             self._wake_waiters()
@@ -467,7 +497,8 @@ class JobStore(ABC):
             return record.obstacle
         if record.format > self.worker_format:
             return NEEDS_LATER_WORKER
-        if record.worker and self._processes.has_ended(record.worker.rpartition(" ")[0]):
+        worker_process, _, _ = record.worker.rpartition(" ")
+        if record.worker and self._processes.has_ended(worker_process):
             waiting = f"the job has lost its worker on {record.node}, and is waiting for another with a free slot"
             return self.blocked_reason or self.stall_reason or record.obstacle or waiting
         is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
@@ -478,7 +509,7 @@ class JobStore(ABC):
         fields["function"] = self.function
         fields["id"] = status.key.removeprefix(self.keys.status)
         fields["cursor"] = str(status.create_revision)
-        fields["trace_id"] = record.trace.get("traceparent", "")[3:35]
+        fields["trace_id"] = record.trace.get("traceparent", "")[_TRACE_ID]
         fields["obstacle"] = self.obstacle_of(record)
         fields["state"] = self.state_of(record)
         return JobStatus(**fields)
@@ -504,10 +535,13 @@ class JobStore(ABC):
         with suppress(UsageError):
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
-            if self.blocked_reason and cron.next_after(state.spans[-1][1]) < now_ms - RETENTION_MS:
+            _, handled_until_ms = state.spans[-1]
+            if self.blocked_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
                 # The function has had no scheduled run for a week and has no worker, so it was probably removed.
                 return None
-        is_overlapping = last is not None and not last.has_ended and 0 < next_ms <= now_ms
+
+        is_last_unfinished = last is not None and not last.has_ended
+        is_overlapping = is_last_unfinished and 0 < next_ms <= now_ms
         overlap = describe_overlap(self.function, state.last_job_id) if is_overlapping else ""
         return JobSchedule(
             function=self.function,
@@ -563,6 +597,7 @@ class JobStore(ABC):
         attempt = latest_attempt(record)
         if has_worker or not record.worker:
             return attempt
+        # The worker is gone. If it has shut down gracefully and left suspended jobs, it has stored its name.
         departed = await self.value(self.keys.departure(record.worker)) if record.is_suspended else None
         return replace(attempt, outcome="moved" if departed == record.worker.encode() else "lost")
 
@@ -646,7 +681,8 @@ class JobStore(ABC):
             revision = 0
             latest = None
             # The first read can be skipped if the watch will deliver every change after the caller's snapshot.
-            if seen is not None and self._is_watching and self._watch_revision <= seen.revision and self._workers:
+            can_rely_on_watch = self._is_watching and bool(self._workers)
+            if can_rely_on_watch and seen is not None and self._watch_revision <= seen.revision:
                 waiter.must_read = False
                 revision = seen.status.mod_revision
                 latest = seen.record, seen.status
@@ -673,7 +709,8 @@ class JobStore(ABC):
         the Raft leader busy while a worker is trying to claim the job.
         """
         last_id, revision = self._last_spawn
-        if job_id != last_id or not self._is_watching or self._watch_revision > revision:
+        sees_all_changes = self._is_watching and self._watch_revision <= revision
+        if job_id != last_id or not sees_all_changes:
             return
         with self._waiting_for(self.keys.status + job_id) as waiter, suppress(TimeoutError):
             async with asyncio.timeout(SHORT_JOB_S):
@@ -705,7 +742,7 @@ class JobStore(ABC):
 
     async def _watch_loop(self) -> None:
         """Watch the statuses of the function's jobs, until a periodic check finds that no caller is waiting."""
-        watch = asyncio.ensure_future(watch_forever(self.strong, self.keys.status, self._restart, self._apply))
+        watch = asyncio.ensure_future(watch_forever(self.strong, self.keys.status, self._on_watch_start, self._apply))
         try:
             while True:
                 finished, _ = await asyncio.wait([watch], timeout=WORKER_CHECK_INTERVAL_S)
@@ -739,7 +776,7 @@ class JobStore(ABC):
         else:
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
-    async def _restart(self) -> None:
+    async def _on_watch_start(self) -> None:
         """Make every waiter read its job again, because the watch has just started or has missed changes."""
         self._is_watching = True
         self._watch_revision = inf
@@ -796,6 +833,8 @@ class JobStore(ABC):
                 if item_at(done, 1) is not None:
                     raise WrongJobState(f"the question of job {job_id!r} has already been answered")
                 record, status = self._decode(job_id, item_at(done, 0))
+
+        # The worker accepts the answer by removing the question, or rejects it with a ``complaint``.
         timeout_s = self.runtime.with_min_wait(VALIDATION_TIMEOUT_S) if has_workers else 0.0
         with suppress(TimeoutError, UnknownJob):
             async with asyncio.timeout(timeout_s), aclosing(self.changes(job_id)) as changes:
@@ -848,7 +887,9 @@ class JobStore(ABC):
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
         record, _ = self._decode(job_id, item_at(done, 0))
-        return item_at(done, 1) is None and bool(record.question_id) and answer_key.endswith(record.question_id)
+        is_deleted = item_at(done, 1) is None
+        is_still_asking = bool(record.question_id) and answer_key.endswith(record.question_id)
+        return is_deleted and is_still_asking
 
     async def cancel(
         self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
@@ -873,6 +914,7 @@ class JobStore(ABC):
                     f"job {job_id!r} is marked as {record.state}, but is missing from the job queue, so its record is "
                     "inconsistent"
                 )
+
             ended = replace(
                 without_worker_fields(record),
                 state=JobState.CANCELLED,
@@ -950,8 +992,13 @@ def _has_ended(status: KeyValue) -> bool:
 
 def _may_clean_up(record: JobRecord) -> bool:
     """Whether a cancelled job may have cleanup steps, because its function has started and has not finished."""
-    is_interrupted = bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
-    return is_interrupted and record.worker_format >= FORMAT_5
+    # Workers before storage format 5 run no cleanup steps.
+    if record.worker_format < FORMAT_5:
+        return False
+    if record.worker:
+        return True
+    # The job is between two workers, unless it is new, waits for a retry, or was declined.
+    return record.starts > 0 and not record.wakes_ms and not record.is_declined
 
 
 def _revision_at(done: TxnDone, index: int) -> int:

@@ -43,7 +43,7 @@ _encode: Final = wire.write_in_utc
 
 
 def canonical(value: object, *, keeps_defaults: bool = False) -> bytes:
-    """Bytes that are the same for equal values in any process. Raises ``Mismatch``.
+    """Return bytes that are the same for equal values in any process. Raises ``Mismatch``.
 
     The order of sets and dicts does not count, nor does the difference between a list and a tuple, or between 1 and
     1.0. An instance is the name of its class and the fields that differ from their defaults, so a new field with a
@@ -184,6 +184,7 @@ def _declared_defaults(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     if wire.is_model(cls):
         yield from ((name, field, None) for name, field in cls.model_fields.items())
     elif issubclass(cls, msgspec.Struct):
+        # The defaults belong to the last fields.
         pairs = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
         yield from ((name, default, None) for name, default in pairs)
     elif _is_named_tuple(cls):
@@ -208,9 +209,8 @@ def _is_constant(factory: Any) -> bool:
     # A class with fields, such as nested options, is constant if all its defaults are.
     if isinstance(factory, type):
         has_fields = hasattr(factory, "__dataclass_fields__") or hasattr(factory, "__attrs_attrs__")
-        if not (
-            has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory) or wire.is_model(factory)
-        ):
+        has_fields = has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory)
+        if not (has_fields or wire.is_model(factory)):
             return False
         return len(list(defaults_of(factory))) == len(list(_declared_defaults(factory)))
     # A function is constant if it uses no names and no arguments, like ``lambda: ["new"]``.

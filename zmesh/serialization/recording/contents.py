@@ -47,12 +47,13 @@ class ObjectKind(enum.Enum):
 
 @lru_cache(CACHED_CLASSES)
 def _kind_of_class(cls: Any) -> ObjectKind:
+    numpy_array = getattr(sys.modules.get("numpy"), "ndarray", bytearray)
     for bases, kind in (
         ((*SCALARS, frozenset, enum.Enum), ObjectKind.IMMUTABLE),
         ((list, tuple, deque), ObjectKind.SEQUENCE),
         ((dict,), ObjectKind.MAPPING),
         ((set,), ObjectKind.SET),
-        ((bytearray, memoryview, getattr(sys.modules.get("numpy"), "ndarray", bytearray)), ObjectKind.BUFFER),
+        ((bytearray, memoryview, numpy_array), ObjectKind.BUFFER),
     ):
         if issubclass(cls, bases):
             return kind
@@ -91,6 +92,7 @@ def has_contents(value: Any) -> bool:
 
 
 def is_data(contents: Contents) -> bool:
+    """Whether all direct parts are values, containers or instances with fields."""
     parts = contents.values() if isinstance(contents, dict) else contents
     return ObjectKind.OTHER not in map(_kind_of_class, set(map(type, parts)))
 
@@ -101,6 +103,7 @@ def _is_array(buffer: object) -> bool:
 
 @lru_cache(CACHED_CLASSES)
 def _names_of(cls: Any, descriptor: Any) -> tuple[str, ...]:
+    """Return the names of the class's attributes that are instances of ``descriptor``, including inherited ones."""
     return tuple(name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, descriptor))
 
 
@@ -118,6 +121,8 @@ def contents_of(value: Any) -> Contents:
     if kind is ObjectKind.BUFFER:
         data = value.tobytes() if _is_array(value) else bytes(value)
         return [_layout(value), *(data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))]
+
+    # The contents of an instance are its ``__dict__`` and its slots, without the values of cached properties.
     cls: Any = type(value)
     attributes = dict(getattr(value, "__dict__", {}))
     attributes.update((name, getattr(value, name, ABSENT)) for name in _names_of(cls, MemberDescriptorType))
@@ -165,7 +170,8 @@ def _set_buffer(buffer: Any, layout: str, data: bytes) -> None:
 
 def objects_in(contents: Contents, only: Container[int] | None = None) -> list[tuple[Any, Any]]:
     """The parts that are no scalars, each with its key or index. ``only`` limits them to those with these ids."""
-    if SCALARS.issuperset(map(type, contents.values() if isinstance(contents, dict) else contents)):
+    parts = contents.values() if isinstance(contents, dict) else contents
+    if SCALARS.issuperset(map(type, parts)):
         return []
     pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
     return [(key, part) for key, part in pairs if type(part) not in SCALARS and (only is None or id(part) in only)]
@@ -180,6 +186,7 @@ def token_of(part: object) -> object:
 
 
 def is_same(first: Contents, second: Contents) -> bool:
+    """Whether two contents have the same parts in the same order, as ``token_of`` compares them."""
     if len(first) != len(second):
         return False
     if isinstance(first, dict) and isinstance(second, dict):
@@ -203,6 +210,7 @@ class ContentsCheckpoint:
         # Each copy that ``as_it_was`` has made, with its original and the copy's initial contents.
         self._copies: list[tuple[Any, Any, Contents]] = []
         pending = [value for value in values if only is None or id(value) in only]
+        # The list grows while it is traversed.
         for value in pending:
             if id(value) not in self._saved and kind_of(value) is not ObjectKind.OTHER and has_contents(value):
                 contents = contents_of(value)
@@ -273,10 +281,11 @@ def _merged(before: Any, after: Any, saved: Any, current: Any) -> Any:
     for key in before | after:
         part = after.get(key, ABSENT)
         if token_of(part) != token_of(before.get(key, ABSENT)):
-            job_has_changed = token_of(current.get(key, ABSENT)) != token_of(saved.get(key, ABSENT))
+            current_token = token_of(current.get(key, ABSENT))
+            job_has_changed = current_token != token_of(saved.get(key, ABSENT))
             # If both have written the same value, there is no conflict, unless the value is a number. Each of them may
             # have incremented that number, and one increment would be lost.
-            if job_has_changed and (type(part) in (int, float) or token_of(current.get(key, ABSENT)) != token_of(part)):
+            if job_has_changed and (type(part) in (int, float) or current_token != token_of(part)):
                 return None
             current[key] = part
     return {key: part for key, part in current.items() if part is not ABSENT}

@@ -128,7 +128,10 @@ def _with_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
         parts = (fields_of(value) or {}).items()
     changed = {}
     for key, part in parts:
-        if type(part) not in ATOMS and (converted := _with_sets(part, convert)) is not part:
+        if type(part) in ATOMS:
+            continue
+        converted = _with_sets(part, convert)
+        if converted is not part:
             changed[key] = converted
     if not changed:
         return value

@@ -64,21 +64,28 @@ class Snapshots:
         self._is_exact = is_exact
         self._kinds = kinds
         self._by_subclass: dict[type, Snapshots] = {}
-        types = [each for kind in kinds for each in all_types(kind)]
-        self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
-        self._classes = tuple(
-            dict.fromkeys(cls for each in self._records for cls in (each.cls, generic_origin(each.cls)))
-        )
-        self._enums = [each.cls for each in types if isinstance(each, Scalar) and issubclass(each.cls, enum.Enum)]
-        choices = [choice for each in types if isinstance(each, Scalar) for choice in each.choices]
+
+        # Collect the classes that the declared types name.
+        nodes = [node for kind in kinds for node in all_types(kind)]
+        self._records = [node for node in nodes if isinstance(node, Record) and node.flavor is not Flavor.TYPED_DICT]
+        record_classes = [cls for record in self._records for cls in (record.cls, generic_origin(record.cls))]
+        self._classes = tuple(dict.fromkeys(record_classes))
+
+        # An enum is named by its class, or by one of its members in a ``Literal``.
+        scalars = [node for node in nodes if isinstance(node, Scalar)]
+        choices = [choice for scalar in scalars for choice in scalar.choices]
+        self._enums = [scalar.cls for scalar in scalars if issubclass(scalar.cls, enum.Enum)]
         self._enums += [type(choice) for choice in choices if isinstance(choice, enum.Enum)]
+
         self._declared = {(cls.__module__, cls.__qualname__): cls for cls in (*self._classes, *self._enums)}
-        self._opaque = {each.cls: each.annotation for each in types if isinstance(each, Opaque)}
+        # Only pydantic can build these classes, such as URLs. Each maps to its annotation.
+        self._opaque = {node.cls: node.annotation for node in nodes if isinstance(node, Opaque)}
 
     def write(self, value: object) -> bytes:
-        """Equal values of the same classes have the same snapshot."""
+        """Encode a value. Equal values of the same classes have the same snapshot."""
         try:
-            return wire.write_in_utc(msgspec.msgpack.Ext(wire.SNAPSHOT, wire.write_in_utc(self._form(value))))
+            encoded_form = wire.write_in_utc(self._form(value))
+            return wire.write_in_utc(msgspec.msgpack.Ext(wire.SNAPSHOT, encoded_form))
         except RecursionError:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         except wire.UNWRITABLE as error:
@@ -86,7 +93,8 @@ class Snapshots:
 
     def read(self, data: wire.Payload) -> Any:
         try:
-            return self._value(wire.Decoded(msgspec.msgpack.decode(data).data, is_json=False).value)
+            extension = msgspec.msgpack.decode(data)
+            return self._value(wire.Decoded(extension.data, is_json=False).value)
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
@@ -119,6 +127,7 @@ class Snapshots:
         return Snapshots(*self._kinds, keeps_classes=True)
 
     def _keeps_undeclared(self, cls: Any) -> bool:
+        """Whether an instance is recorded with its class, although no annotation names that class."""
         if not (self._keeps_classes and _has_fields(cls)):
             return False
         return self._is_exact or (self._can_find(cls) and classes.type_of(cls) is not None)
@@ -126,6 +135,7 @@ class Snapshots:
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def _form(self, value: Any) -> Any:
+        """Convert a value to its form. ``_value`` is the inverse. Less common types are left to ``_other_form``."""
         cls = type(value)
         name = cls.__name__
         if cls is int and not -(2**63) <= value < 2**64:
@@ -136,7 +146,8 @@ class Snapshots:
             return value
         if _COLLECTIONS.get(name) is cls:
             items = list(map(self._form, value))
-            return [name, *(sorted(items, key=wire.write_in_utc) if cls in (set, frozenset) else items)]
+            ordered = sorted(items, key=wire.write_in_utc) if cls in (set, frozenset) else items
+            return [name, *ordered]
         if _MAPPINGS.get(name) is cls:
             return [name, *self._pairs(value)]
         if _TEXTS.get(name) is cls:
@@ -163,7 +174,8 @@ class Snapshots:
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
         if isinstance(value, self._classes) or self._keeps_undeclared(cls):
-            return self._instance_form(value, value._asdict() if is_named_tuple else fields_of(value) or {})
+            fields = value._asdict() if is_named_tuple else fields_of(value)
+            return self._instance_form(value, fields or {})
         if isinstance(value, enum.Enum) and self._can_find(cls):
             return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
         if is_named_tuple and self._can_find(cls):
@@ -171,7 +183,7 @@ class Snapshots:
         for known in self._opaque:
             if known is cls or (isinstance(known, type) and known in cls.__mro__):
                 return ["pydantic", known.__name__, wire.write(value)]
-        return self._form(self._lookalike(value))
+        return self._form(self._plain_substitute(value))
 
     def _instance_form(self, value: Any, fields: dict[str, Any]) -> list[Any]:
         """Return the form ``["instance", module, qualified name, fields, notes]``.
@@ -183,24 +195,27 @@ class Snapshots:
         if cls not in self._classes:
             classes.warn_of_undeclared_attributes(value)
             notes += [_BASE + name for name in classes.lineage(cls)]
-        declared = next((each for base in cls.__mro__ for each in self._records if each.cls is base), None)
+
+        declared = next((record for base in cls.__mro__ for record in self._records if record.cls is base), None)
         inner = self._for_fields_of(cls)
         forms = {}
         for name, part in fields.items():
             try:
                 forms[name] = inner._for_field(cls, name)._form(part)
             except TypeError as error:
-                if self._is_exact or declared is None or any(field.name == name for field in declared.fields):
+                is_added_by_subclass = declared is not None and all(field.name != name for field in declared.fields)
+                if self._is_exact or not is_added_by_subclass:
                     raise
                 warn_once(f"an instance of {classes.full_name(cls)!r} is recorded without its field {name!r}: {error}")
         return ["instance", *self._reference(cls), forms, notes]
 
-    def _lookalike(self, value: Any) -> Any:
+    def _plain_substitute(self, value: Any) -> Any:
         """Return a plain substitute for a value whose class cannot be restored. An instance becomes a dict."""
         if self._is_exact:
             raise TypeError(f"a `{type(value).__name__}` cannot be restored with its class")
         if isinstance(value, tuple | list | set | frozenset | dict):
-            return next(cls for cls in (tuple, list, set, frozenset, dict) if isinstance(value, cls))(value)
+            builtin = next(cls for cls in (tuple, list, set, frozenset, dict) if isinstance(value, cls))
+            return builtin(value)
         if isinstance(value, msgspec.Struct | msgspec.Raw | enum.Enum | datetime.date | datetime.time | uuid.UUID):
             decoded = wire.Decoded(wire.write(value), is_json=False)
             return wire.untyped(decoded.value)
@@ -213,7 +228,8 @@ class Snapshots:
         return wire.plain(value) if fields is None else fields
 
     def _pairs(self, mapping: Mapping[Any, Any]) -> list[Any]:
-        return [self._form(each) for pair in mapping.items() for each in pair]
+        """Return the forms of a mapping as one flat list: key, value, key, value, and so on."""
+        return [self._form(part) for pair in mapping.items() for part in pair]
 
     def _can_find(self, cls: type) -> bool:
         found = self._find(cls.__module__, cls.__qualname__)
@@ -247,6 +263,7 @@ class Snapshots:
         # pydantic creates a class such as ``Parsed[str]`` on first use, so a new worker may have only ``Parsed``.
         if not namesakes and "[" in qualified_name:
             return self._find(module, qualified_name.partition("[")[0])
+        # Prefer a class from the recorded module.
         return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
 
     def _class(self, module: str, qualified_name: str, base: Any) -> Any:
@@ -258,15 +275,15 @@ class Snapshots:
     def _value(self, form: Any) -> Any:
         if type(form) is not list:
             return form
-        name, *rest = form
+        name, *contents = form
         if name in _COLLECTIONS:
-            return _COLLECTIONS[name](map(self._value, rest))
+            return _COLLECTIONS[name](map(self._value, contents))
         if name in _MAPPINGS:
-            return _MAPPINGS[name](self._dict(rest))
+            return _MAPPINGS[name](self._dict(contents))
         if name in _TEXTS:
-            return _TEXTS[name](*rest)
-        if name in _SIMPLE:
-            return _SIMPLE[name](*rest)
+            return _TEXTS[name](*contents)
+        if name in _RESTORERS:
+            return _RESTORERS[name](*contents)
         return self._other_value(form)
 
     def _other_value(self, form: list[Any]) -> Any:
@@ -282,7 +299,7 @@ class Snapshots:
                 values = cls._field_defaults | self._dict(pairs)
                 return cls._make(values[field] for field in cls._fields)
             case ["instance", module, qualified_name, fields, notes]:
-                return self._own_or_base(module, qualified_name, fields, notes)
+                return self._instance_or_base(module, qualified_name, fields, notes)
             case ["pydantic", class_name, data]:
                 (annotation,) = (self._opaque[cls] for cls in self._opaque if cls.__name__ == class_name)
                 decoded = wire.Decoded(data, is_json=False)
@@ -290,10 +307,11 @@ class Snapshots:
         raise ValueError(f"unknown form {form[0]!r:.60}")
 
     def _dict(self, pairs: Iterable[Any]) -> dict[Any, Any]:
+        # Both arguments of ``zip`` are the same iterator, so it takes a key and a value in turn.
         values = map(self._value, pairs)
         return dict(zip(values, values, strict=True))
 
-    def _own_or_base(self, module: str, qualified_name: str, fields: dict[str, Any], notes: list[str]) -> Any:
+    def _instance_or_base(self, module: str, qualified_name: str, fields: dict[str, Any], notes: list[str]) -> Any:
         """An instance of the recorded class, or else of its nearest base class that can be built."""
         given = [note for note in notes if not note.startswith(_BASE)]
         bases = [note.removeprefix(_BASE).partition(":") for note in notes if note.startswith(_BASE)]
@@ -303,7 +321,9 @@ class Snapshots:
                 cls = self._class(module, qualified_name, self._classes)
             return self._instance(cls, fields, given)
         except Mismatch as error:
-            for base_module, _, base_name in () if self._is_exact else bases:
+            if self._is_exact:
+                raise
+            for base_module, _, base_name in bases:
                 base = self._find(base_module, base_name)
                 if base is None or base is cls or not issubclass(base, self._classes):
                     continue
@@ -320,11 +340,12 @@ class Snapshots:
         Validators and ``__post_init__`` have changed the values before they were recorded, and must not do so again.
         """
         inner = self._for_fields_of(cls)
-        record = next((each for each in inner._records if each.cls is cls), None) or resolve(cls).core
+        record = next((node for node in inner._records if node.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
         names = {field.name for field in record.fields}
         known = [name for name in fields if name in names or record.keeps_unknown]
         values = {name: inner._for_field(cls, name)._value(fields[name]) for name in known}
+
         if record.flavor is Flavor.MODEL:
             for field in record.fields:
                 if field.is_required and field.name not in values:
@@ -333,12 +354,13 @@ class Snapshots:
             # ``model_construct`` looks for aliases before names, and may mix up fields. So set them again by name.
             vars(instance).update({name: values[name] for name in values if name in names})
             return instance
+
         instance = new_instance(record, dict(values))
-        # Undo any change that ``__post_init__`` has just made to the recorded fields.
-        for name, value in values.items() if record.flavor is not Flavor.NAMED_TUPLE else ():
-            (msgspec.structs.force_setattr if record.flavor is Flavor.STRUCT else object.__setattr__)(
-                instance, name, value
-            )
+        if record.flavor is not Flavor.NAMED_TUPLE:
+            # Undo any change that ``__post_init__`` has just made to the recorded fields.
+            assign = msgspec.structs.force_setattr if record.flavor is Flavor.STRUCT else object.__setattr__
+            for name, value in values.items():
+                assign(instance, name, value)
         return instance
 
 
@@ -348,7 +370,7 @@ def _has_fields(cls: Any) -> bool:
     return isinstance(cls, type) and (issubclass(cls, msgspec.Struct) or wire.is_model(cls))
 
 
-def _moment(cls: Any) -> Callable[[str, str | None, int], Any]:
+def _time_restorer(cls: Any) -> Callable[[str, str | None, int], Any]:
     """Return a function that restores a ``datetime`` or a ``time`` from its ISO text, zone name and fold."""
 
     def restore(text: str, zone: str | None, fold: int) -> Any:
@@ -372,11 +394,11 @@ def _array(packed: dict[str, Any], is_scalar: bool) -> Any:
     return array[()] if is_scalar else array
 
 
-_SIMPLE: Final[dict[str, Callable[..., Any]]] = {
+_RESTORERS: Final[dict[str, Callable[..., Any]]] = {
     "int": lambda digits: int(digits, 16),
     "bytearray": lambda data: bytearray(memoryview(data)),
-    "datetime": _moment(datetime.datetime),
-    "time": _moment(datetime.time),
+    "datetime": _time_restorer(datetime.datetime),
+    "time": _time_restorer(datetime.time),
     "date": datetime.date.fromisoformat,
     "timedelta": datetime.timedelta,
     "range": range,

@@ -52,7 +52,9 @@ def put_log(data_prefix: str, number: int, records: Sequence[JobLogRecord]) -> P
 
 def has_unstored_attempt(record: JobRecord) -> bool:
     """Whether the next claim of this job must store its latest attempt."""
-    return bool(record.began_ms or (record.worker and record.worker_format < FORMAT_5))
+    # Workers before storage format 5 do not set ``began_ms``.
+    has_legacy_worker = bool(record.worker) and record.worker_format < FORMAT_5
+    return bool(record.began_ms) or has_legacy_worker
 
 
 def latest_attempt(record: JobRecord) -> JobAttempt:

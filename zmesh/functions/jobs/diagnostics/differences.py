@@ -28,10 +28,11 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
         path, value = pending.popleft()
         if type(value) not in ATOMS:
             columns: dict[str, list[Any]] = {}
-            rest = _without_instances(value, columns)
-            if len(checksums) + len(pending) + len(columns) < MAX_PATHS:
+            skeleton = _without_instances(value, columns)
+            has_room_for_fields = len(checksums) + len(pending) + len(columns) < MAX_PATHS
+            if has_room_for_fields:
                 pending += [(f"{path}.{name}", column) for name, column in columns.items()]
-                value = rest
+                value = skeleton
         try:
             checksums[path] = zlib.crc32(canonical((path, value)))
         except Mismatch:

@@ -47,13 +47,18 @@ class DispatchClient:
         self._channel = channel
         self._may_claim = may_claim
         self._loop = asyncio.get_running_loop()
+
+        # This is the name of the worker that dispatches, or "" while there is none.
         self._dispatcher = ""
+        # These are the numbers of the current session and of the latest demand.
         self._session = 0
         self._demands = 0
-        # This counts the offers received in the current session.
+        # These count the offers received and allowed in the current session. Their difference is the credit.
         self._offer_count = 0
         self._limit = 0
+        # The next demand returns these offers. Each job id maps to the job's concurrency key, or to "".
         self._returned: dict[str, str] = {}
+        # This is 1 while ``run`` holds a slot for the next offer, and otherwise 0.
         self._reserved_slots = 0
         self._is_ask_scheduled = False
         self._needs_credit = asyncio.Event()
@@ -62,7 +67,8 @@ class DispatchClient:
         """Switch to another dispatcher, or disconnect if the name is empty."""
         if dispatcher != self._dispatcher:
             if self._dispatcher:
-                self._channel.send(self._function, self._name, self._dispatcher, Demand(0))
+                end_of_session = Demand(session=0)
+                self._channel.send(self._function, self._name, self._dispatcher, end_of_session)
             self._dispatcher = dispatcher
             self._start_session()
 
@@ -78,16 +84,20 @@ class DispatchClient:
             self._loop.call_soon(self.ask)
 
     def ask(self) -> None:
+        """Send the dispatcher a demand with the worker's current state."""
         self._is_ask_scheduled = False
         if not self._dispatcher:
             return
         self._demands += 1
-        self._limit = self._offer_count + (self._slots.free + self._reserved_slots if self._may_claim() else 0)
-        jobs = self._returned, tuple(self.deferred), tuple(self.dropped)
+        credit = self._slots.free + self._reserved_slots if self._may_claim() else 0
+        self._limit = self._offer_count + credit
+        deferred = tuple(self.deferred)
+        dropped = tuple(self.dropped)
+        demand = Demand(self._session, self._demands, self._limit, self._returned, deferred, dropped)
         self._returned = {}
+
         self.replied.clear()
         self.asked.set()
-        demand = Demand(self._session, self._demands, self._limit, *jobs)
         self._channel.send(self._function, self._name, self._dispatcher, demand)
 
     def accept(self, sender: str, supply: Supply) -> bool:
@@ -99,7 +109,8 @@ class DispatchClient:
             return False
         # If the dispatcher's revision stays behind a change that this worker has seen, the dispatcher has lost contact
         # with the store. Its message then does not count as a reply, so that the election replaces it.
-        is_stuck = 0 < supply.revision == self.latest.revision < self.known_revision
+        is_behind = 0 < supply.revision < self.known_revision
+        is_stuck = is_behind and supply.revision == self.latest.revision
         if not is_stuck:
             self.asked.clear()
             self.replied.set()

@@ -39,7 +39,7 @@ class DelayQueue:
         return self._heap[0][0] if self._heap else inf
 
     def add(self, job_id: str, due_ms: int, revision: int) -> None:
-        """Jobs with the same time become due in the order of their revisions."""
+        """Delay a job until ``due_ms``. Jobs with the same time become due in the order of their revisions."""
         entry = due_ms, revision, job_id
         self._entries[job_id] = entry
         heappush(self._heap, entry)
@@ -47,7 +47,9 @@ class DelayQueue:
             self._set_timer()
 
     def discard(self, job_id: str) -> None:
-        if self._entries.pop(job_id, None) is not None and len(self._heap) > 2 * len(self._entries):
+        removed = self._entries.pop(job_id, None)
+        # Rebuild the heap once most of its entries are discarded ones.
+        if removed is not None and len(self._heap) > 2 * len(self._entries):
             self._heap = list(self._entries.values())
             heapify(self._heap)
 
@@ -60,16 +62,19 @@ class DelayQueue:
         if self._timer is not None:
             self._timer.cancel()
         if self._heap:
-            delay_s = timer_s(self._heap[0][0] - self._wall_ms())
+            due_ms, _, _ = self._heap[0]
+            delay_s = timer_s(due_ms - self._wall_ms())
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._release_due)
 
     def _release_due(self) -> None:
         now_ms = self._wall_ms()
         for _ in range(DUE_BATCH):
-            if not self._heap or self._heap[0][0] > now_ms:
+            if not self._heap:
+                break
+            due_ms, _, job_id = self._heap[0]
+            if due_ms > now_ms:
                 break
             entry = heappop(self._heap)
-            job_id = entry[-1]
             if self._entries.get(job_id) is entry:
                 del self._entries[job_id]
                 self._on_due(job_id)

@@ -1,4 +1,12 @@
-"""``JobDispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot."""
+"""``JobDispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot.
+
+The dispatcher has two inputs. A watch of the Raft store keeps its ``JobQueue`` current (``_apply_changes``), and each
+worker sends a ``Demand`` that says how many jobs it can take (``receive``). After either, ``_dispatch`` pairs ready
+jobs with workers, and sends each affected worker a ``Supply`` with its *offers*. An offer stays open until the job
+changes in the store, the worker returns the offer, or the offer expires.
+
+In the store's entries, a ``version`` of 0 means that the key was deleted.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +20,7 @@ from zmesh.base.process.tasks import race
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.functions.jobs.dispatch.job_queue import JobQueue
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
+from zmesh.functions.jobs.records import deleted_entry
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog
@@ -38,7 +47,8 @@ class _Session:
         self.worker = worker
         self.demand = Demand(number)
         # Offers and job updates accumulate in this message until it is sent.
-        self.supply = Supply(number, 1)
+        self.supply = Supply(session=number, number=1)
+        # These count the offers made and allowed in this session. The worker has a free slot while ``offered < limit``.
         self.offered = 0
         self.limit = 0
         # These jobs became ready while all suitable workers were busy. Try them again when this worker has a free slot.
@@ -73,6 +83,7 @@ class JobDispatcher:
         self._queue = JobQueue(context)
         self._ready = self._queue.ready
         self._loaded = asyncio.Event()
+        # The queue reflects the store up to this revision, which is 0 until the first load has finished.
         self._revision = 0
         self._changed_at = 0.0
         self._sessions: dict[str, _Session] = {}
@@ -109,7 +120,9 @@ class JobDispatcher:
         entries, revision = await self._store.strong.items(self._keys.live, self._store.timeout_s)
         present_keys = {entry.key for entry in entries}
         known_keys = [*self._queue.other_keys, *(entry.key for entry in self._queue.jobs.values())]
-        self._apply([KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys])
+        missed_deletions = [deleted_entry(key, revision) for key in known_keys if key not in present_keys]
+        self._apply(missed_deletions)
+
         entries.sort(key=self._load_order)
         for first in range(0, len(entries), LOAD_BATCH):
             self._apply(entries[first : first + LOAD_BATCH])
@@ -123,11 +136,14 @@ class JobDispatcher:
 
         Jobs are loaded last because the other entries determine whether a job is ready to run.
         """
-        return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
+        is_job = entry.key.startswith(self._keys.open)
+        is_worker = entry.key.startswith(self._keys.worker)
+        return is_job, not is_worker, entry.create_revision
 
     def _apply_changes(self, changes: Sequence[KeyValue]) -> None:
         self._apply(changes)
-        self._revision = max([self._revision, *(entry.mod_revision for entry in changes[-1:])])
+        if changes:
+            self._revision = max(self._revision, changes[-1].mod_revision)
         self._changed_at = self._loop.time()
         self._dispatch()
 
@@ -139,17 +155,20 @@ class JobDispatcher:
                 continue
             self._queue.update_other(entry, is_initial=not self._revision)
             if entry.key == keys.answered:
+                # Somebody has answered a job's question. Tell the worker that runs the job.
                 job_id = entry.value.decode(errors="replace")
                 session = self._holder_of(job_id)
                 if session is not None:
                     session.supply.answered.append(job_id)
                     self._unsent[session] = None
             elif entry.key.startswith(keys.worker):
+                # A new worker may be able to run the jobs that the others have declined.
                 self._requeue(list(self._queue.declined))
                 session = self._sessions.get(entry.key.removeprefix(keys.worker))
                 if session is not None and not entry.version:
                     self._end_session(session)
-                    self._channel.send(self._store.function, self._name, session.worker, Supply(session.demand.session))
+                    end_of_session = Supply(session.demand.session, number=0)
+                    self._channel.send(self._store.function, self._name, session.worker, end_of_session)
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
         queue = self._queue
@@ -185,6 +204,7 @@ class JobDispatcher:
         if worker not in self._sessions:
             self._sessions[worker] = _Session(worker, demand.session)
             self._requeue(list(self._ready.skipped))
+
         session = self._sessions[worker]
         before = session.demand
         session.demand = demand
@@ -204,7 +224,9 @@ class JobDispatcher:
         self._unsent.pop(session, None)
         self._buffered.pop(session, None)
         self._requeue(self._queue.dropped.pop(session.worker, ()))
-        for job_id in [job_id for job_id, each in reversed(self._offers.items()) if each.session is session]:
+        offered_jobs = [job_id for job_id, offer in self._offers.items() if offer.session is session]
+        # Each job returns to the front of the queue, so the oldest must be withdrawn last.
+        for job_id in reversed(offered_jobs):
             self._withdraw(job_id)
 
     def _set_limit(self, session: _Session, limit: int) -> None:
@@ -219,22 +241,29 @@ class JobDispatcher:
         self._dispatch()
 
     def _send(self, session: _Session) -> None:
+        """Send a worker its accumulated offers and updates, together with the state of the queue."""
         queue = self._queue
         supply = session.supply
         session.supply = Supply(supply.session, supply.number + 1)
         self._buffered.pop(session, None)
         if supply.offers:
             self._claiming.add(session)
+
         supply.demand = session.demand.number
         supply.limit = session.limit
         supply.queued = queue.length
+
+        # The worker's watchdog needs to know whether any job could start if this worker were not busy.
         has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
         holds_awaited_key = queue.key_limiter is not None and queue.key_limiter.delays_jobs(session.demand.deferred)
-        supply.has_ready_jobs = (bool(self._ready) or has_skipped or holds_awaited_key) and queue.has_permit
+        has_waiting_jobs = bool(self._ready) or has_skipped or holds_awaited_key
+        supply.has_ready_jobs = has_waiting_jobs and queue.has_permit
+
         supply.interval = queue.other_keys.get(self._keys.interval, b"")
         if self._loaded.is_set():
             supply.revision = self._revision
-            if not (self._offers or has_skipped) and self._loop.time() - self._changed_at > ACTIVE_S:
+            has_work = bool(self._offers) or has_skipped
+            if not has_work and self._loop.time() - self._changed_at > ACTIVE_S:
                 supply.idle_s = queue.idle_s()
         self._channel.send(self._store.function, self._name, session.worker, supply)
 
@@ -243,6 +272,7 @@ class JobDispatcher:
     async def _dispatch_loop(self) -> NoReturn:
         while True:
             await self._ready.wakeup.wait()
+            # Another caller of ``_dispatch`` may have handled the wakeup before this task has resumed.
             if self._ready.wakeup.is_set():
                 self._dispatch()
 
@@ -257,7 +287,8 @@ class JobDispatcher:
         if self._name in self._sessions:
             self._unsent[self._sessions[self._name]] = None
         while self._unsent:
-            self._send(self._unsent.popitem()[0])
+            session, _ = self._unsent.popitem()
+            self._send(session)
         while self._buffered and len(self._claiming) < MAX_CLAIMING_WORKERS:
             self._send(next(iter(self._buffered)))
         if self._buffered and self._flush_timer is None:
@@ -291,6 +322,7 @@ class JobDispatcher:
                 self._buffered[session] = None
                 session.offered += 1
                 self._available.move_to_end(session)
+                # This removes the worker from ``_available`` if the offer has used its last free slot.
                 self._set_limit(session, session.limit)
                 return
         self._ready.skipped[job_id] = None
@@ -320,13 +352,15 @@ class JobDispatcher:
             while not self._offers:
                 self._has_offers.clear()
                 await self._has_offers.wait()
-            await asyncio.sleep(next(iter(self._offers.values())).expires_at - self._loop.time() + 0.001)
+            first_expiry = next(iter(self._offers.values())).expires_at
+            await asyncio.sleep(first_expiry - self._loop.time() + 0.001)
+
             now = self._loop.time()
-            if any(each.expires_at <= now for each in self._offers.values()):
+            if any(offer.expires_at <= now for offer in self._offers.values()):
                 # Make a round trip to the store first. If the store is slow, the claims may still be on their way, and
                 # offering the jobs again would only add load.
                 await retry_until_available(self._store.strong.read, (Get(self._keys.interval),), STORE_TIMEOUT_S)
-            expired = [job_id for job_id, each in self._offers.items() if each.expires_at <= now]
+            expired = [job_id for job_id, offer in self._offers.items() if offer.expires_at <= now]
             for job_id in reversed(expired):
                 self._withdraw(job_id)
             if expired:

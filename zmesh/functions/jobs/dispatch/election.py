@@ -19,7 +19,7 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
 from zmesh.functions.jobs.dispatch.client import DispatchClient
 from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
-from zmesh.functions.jobs.records import item_at, unchanged
+from zmesh.functions.jobs.records import deleted_entry, item_at, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Txn
@@ -76,6 +76,7 @@ class DispatcherElection:
         self._client = client
         self._new_dispatcher = new_dispatcher
         self._reply_s = min(context.store.runtime.with_min_wait(REPLY_S), MAX_REPLY_S)
+        # These are the value and the revision of ``key``. The name is "" while no dispatcher is elected.
         self._elected = ""
         self._key_revision = 0
         self._changed = asyncio.Event()
@@ -118,6 +119,7 @@ class DispatcherElection:
                 except TimeoutError:
                     return
                 if not self._changed.is_set():
+                    # The successor has stalled too, so this worker dispatches for itself for a while.
                     self._client.connect(self._name)
                     await race(self._changed.wait(), asyncio.sleep(ALONE_S))
 
@@ -131,8 +133,9 @@ class DispatcherElection:
         await self._campaign()
 
     def _rank(self) -> int:
+        """Return this worker's place in the line of succession: 1 for the newest worker, and up to ``MAX_RANK``."""
         own = self._workers[self._name].create_revision if self._name in self._workers else inf
-        newer = [name for name, each in self._workers.items() if each.create_revision > own and name != self._elected]
+        newer = [name for name, entry in self._workers.items() if entry.create_revision > own and name != self._elected]
         return min(len(newer) + 1, MAX_RANK)
 
     async def _campaign(self) -> None:
@@ -142,9 +145,10 @@ class DispatcherElection:
         is_unchanged = unchanged(self.key, self._key_revision if self._elected else 0)
         write = Put(self.key, self._name.encode(), self._workers[self._name].lease)
         with suppress(MinorityPartition, LeaseGone):
+            # Whether or not the write succeeds, the transaction ends by reading the winner.
             txn = Txn((is_unchanged,), (write, Get(self.key)), (Get(self.key),))
             done = await self._strong.transact(txn, STORE_TIMEOUT_S)
-            self.update(item_at(done, -1) or KeyValue(self.key, b"", 0, done.revision, 0, 0))
+            self.update(item_at(done, -1) or deleted_entry(self.key, done.revision))
         await asyncio.sleep(CAMPAIGN_S)
 
     # -- detecting a stall ---------------------------------------------------------------------------------------------
@@ -160,8 +164,15 @@ class DispatcherElection:
         clock = asyncio.get_running_loop().time
         try_s = self._reply_s / REPLY_TRIES
         # These are the times of the latest missed tries, the oldest first.
-        missed_at = deque([-inf] * SLOW_TRIES, SLOW_TRIES)
-        while missed_at[-REPLY_TRIES] <= client.replied_at and clock() - missed_at[0] > 2 * SLOW_TRIES * try_s:
+        missed_at = deque([-inf] * SLOW_TRIES, maxlen=SLOW_TRIES)
+        while True:
+            has_missed_all = missed_at[-REPLY_TRIES] > client.replied_at
+            if has_missed_all:
+                return
+            has_missed_half = clock() - missed_at[0] <= 2 * SLOW_TRIES * try_s
+            if has_missed_half:
+                return
+
             await client.asked.wait()
             replied_at = client.replied_at
             try:
@@ -187,6 +198,8 @@ class DispatcherElection:
                 continue
             client.ask()
             await client.replied.wait()
+
+            # The reply says for how long no job can start. Stop probing for that time, or until the queue changes.
             idle_s = client.latest.idle_s
             if idle_s > interval_s:
                 with suppress(TimeoutError, NetworkError):

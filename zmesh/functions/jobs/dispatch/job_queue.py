@@ -31,6 +31,7 @@ class JobQueue:
         settings = context.settings
         # The store's entry of each unfinished job, by job id.
         self.jobs: dict[str, KeyValue] = {}
+        # The values of the watched keys that are not jobs, such as the workers' registrations.
         self.other_keys: dict[str, bytes] = {}
         self.workers: set[str] = set()
         self.worker_by_job: dict[str, str] = {}
@@ -73,7 +74,8 @@ class JobQueue:
         """Return the time until a job can next start, unless the store changes."""
         if self.ready or (self.key_limiter is not None and self.key_limiter.is_reading):
             return 0.0
-        return max(0.0, (min(self._delayed.next_ms, self._scheduler.next_ms) - self._wall_ms()) / 1000)
+        next_start_ms = min(self._delayed.next_ms, self._scheduler.next_ms)
+        return max(0.0, (next_start_ms - self._wall_ms()) / 1000)
 
     def update_job(self, job_id: str, entry: KeyValue) -> JobRecord | None:
         """Apply a change to a job's key, and return the job's record. An entry with version 0 is a deletion."""
@@ -112,21 +114,26 @@ class JobQueue:
             if self._rate_limiter is not None:
                 self._rate_limiter.note_departure(name)
         # Each job goes to the front, so the oldest is requeued last.
-        for job_id in [job_id for job_id, worker in reversed(self.worker_by_job.items()) if worker == name]:
+        claimed_jobs = [job_id for job_id, worker in self.worker_by_job.items() if worker == name]
+        for job_id in reversed(claimed_jobs):
             self.requeue(job_id)
 
     def requeue(self, job_id: str, *, at_front: bool = False) -> JobRecord | None:
         """Record which worker holds a job, or queue the job if it is free. Returns the job's record."""
+        # Forget where the job was, and then place it according to its current record.
         self.ready.discard(job_id)
         self._delayed.discard(job_id)
         self.worker_by_job.pop(job_id, None)
         self.declined.pop(job_id, None)
+
         entry = self.jobs.get(job_id)
         record = None if entry is None else read_record(entry.value)
         if self.key_limiter is not None:
             self.key_limiter.update_job(job_id, record)
         if entry is None or record is None:
             return None
+
+        # A job stays out of the ready queue if a worker runs it, if all workers have declined it, or if it is not due.
         if record.worker:
             self.worker_by_job[job_id] = record.worker
             if record.worker in self.workers and job_id not in self.dropped.get(record.worker, ()):
@@ -138,6 +145,7 @@ class JobQueue:
         elif record.wakes_ms and record.wakes_ms > self._wall_ms():
             self._delayed.add(job_id, record.wakes_ms, entry.create_revision)
             return record
+
         at_front = at_front or record.starts > 0  # A job that has started once goes before new ones.
         if self.key_limiter is None:
             self.ready.add(job_id, at_front=at_front, priority=record.priority)

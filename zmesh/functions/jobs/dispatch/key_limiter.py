@@ -1,4 +1,11 @@
-"""``KeyLimiter``: enforces a mesh-wide limit on the jobs with the same concurrency key. It runs in the dispatcher."""
+"""``KeyLimiter``: enforces a mesh-wide limit on the jobs with the same concurrency key. It runs in the dispatcher.
+
+A job's *concurrency key* is a hash of the arguments that its function names in ``concurrency_key=``. For example, with
+``concurrency_key="customer"``, only one job per customer is in progress at a time.
+
+The limiter sits in front of the ready queue. ``add`` takes an unclaimed job, ``run`` computes its key in the
+background, and ``_refill`` *admits* the job to the ready queue once fewer jobs hold that key than the limit allows.
+"""
 
 from __future__ import annotations
 
@@ -106,8 +113,8 @@ class KeyLimiter:
         # ``_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
         self._keys: dict[str, tuple[str, str]] = {}
         # ``_held_keys`` has the concurrency key that each job currently holds.
-        # ``_holds`` has a store key for each attempt of the job that is still running, with a future for its end.
         self._held_keys: dict[str, str] = {}
+        # ``_holds`` has a store key for each attempt of the job that is still running, with a future for its end.
         self._holds: dict[str, dict[str, asyncio.Future[None]]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
         # waits until that key is below its limit.
@@ -123,10 +130,13 @@ class KeyLimiter:
 
     def delays_jobs(self, job_ids: Sequence[str]) -> bool:
         """Whether any job is waiting for a running attempt of one of ``job_ids`` to end."""
-        holds = (hold.removeprefix(self._store.keys.hold) for job_id in job_ids for hold in self._holds.get(job_id, ()))
-        groups = (self._groups[hold.partition(" ")[0]] for hold in holds)
-        is_key_awaited = any(len(group.waiting) > len(group.admitted) for group in groups)
-        return is_key_awaited or any(job_id in self._behind_hold for job_id in job_ids)
+        for job_id in job_ids:
+            for hold in self._holds.get(job_id, ()):
+                key, _, _ = hold.removeprefix(self._store.keys.hold).partition(" ")
+                group = self._groups[key]
+                if len(group.waiting) > len(group.admitted):
+                    return True
+        return any(job_id in self._behind_hold for job_id in job_ids)
 
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
@@ -147,18 +157,21 @@ class KeyLimiter:
 
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
         """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
+        # The job may have crashed its worker or a dispatcher. An empty key leaves the computation to a worker.
         if record.worker or record.uid in self.suspects:
             self._keys.setdefault(job_id, (record.uid, ""))
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_hold(self, entry: KeyValue) -> None:
+        """Process a hold that was written or deleted. Its name is "CONCURRENCY_KEY REVISION LEASE/JOB_ID"."""
         name, _, job_id = entry.key.removeprefix(self._store.keys.hold).partition("/")
-        key = name.partition(" ")[0]
+        key, _, _ = name.partition(" ")
+        exists = entry.version > 0
         is_known = entry.key in self._holds.get(job_id, ())
-        if entry.version and not is_known:
+        if exists and not is_known:
             self._holds.setdefault(job_id, {})[entry.key] = asyncio.Future()
             self._count_holder(key, job_id, +1)
-        elif is_known and not entry.version:
+        elif is_known and not exists:
             self._holds[job_id].pop(entry.key).set_result(None)
             if not self._holds[job_id]:
                 del self._holds[job_id]
@@ -180,7 +193,8 @@ class KeyLimiter:
         if not key:
             return key, 0
         room = self._limit.jobs - len(self._groups[key].holders)
-        return key, self.gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
+        gate = self._store.keys.gate + key[:GATE_DIGITS]
+        return key, self.gate_versions.get(gate, 0) + room
 
     def learn(self, job_id: str, key: str) -> None:
         """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
@@ -196,10 +210,12 @@ class KeyLimiter:
         uid, key = self._keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
             self._behind_hold[job.job_id] = job
-            self._store.explain_wait(job.job_id, EARLIER_ATTEMPT, next(iter(self._holds[job.job_id].values())))
+            hold_ended = next(iter(self._holds[job.job_id].values()))
+            self._store.explain_wait(job.job_id, EARLIER_ATTEMPT, until=hold_ended)
         elif job.job_id in self._held_keys:
             self._admit(job)
         elif uid != job.uid:
+            # The job's concurrency key has not been computed yet.
             self._unread[job.job_id] = job
             self._wakeup.set()
         elif not key:
@@ -281,6 +297,7 @@ class KeyLimiter:
         reads = tuple(Get(self._store.keys.data_by_uid(job.uid) + JOB_ARGUMENTS) for job in jobs)
         done = await retry_until_available(self._store.strong.read, reads, STORE_TIMEOUT_S)
         self._first_revision = self._first_revision or done.revision
+
         arguments: dict[_FreeJob, list[KeyValue]] = {}
         loaded_bytes = 0
         for index, job in enumerate(jobs):
@@ -293,14 +310,17 @@ class KeyLimiter:
             if self._unread.get(job.job_id) is job:
                 self._computing[job.job_id] = self._unread.pop(job.job_id)
                 arguments[job] = stored
-        is_listed = any(job.revision <= self._first_revision for job in arguments)
-        if is_listed:
-            await self._list_computing()
-        await self._compute_in_order(arguments)
-        if is_listed:
-            await self._list_computing()
 
-    async def _list_computing(self) -> None:
+        # A job that is older than this dispatcher may have crashed the previous one.
+        has_suspects = any(job.revision <= self._first_revision for job in arguments)
+        if has_suspects:
+            await self._store_suspects()
+        await self._compute_in_order(arguments)
+        if has_suspects:
+            await self._store_suspects()
+
+    async def _store_suspects(self) -> None:
+        """Store which jobs' keys are being computed now, for the next dispatcher's ``suspects``."""
         key = self._store.keys.computing
         uids = " ".join(job.uid for job in self._computing.values())
         write = Put(key, uids.encode()) if uids else Delete(key)
@@ -310,9 +330,11 @@ class KeyLimiter:
     async def _compute_in_order(self, arguments: dict[_FreeJob, list[KeyValue]]) -> None:
         futures = {job: self._threads.run(partial(self._key_of, stored)).future for job, stored in arguments.items()}
         # Wait for the whole batch while it progresses, so that its jobs are queued together and ordered by priority.
-        finished = pending = set(futures.values())
-        while finished and pending:
+        pending = set(futures.values())
+        while pending:
             finished, pending = await asyncio.wait(pending, timeout=SLOW_KEY_S)
+            if not finished:
+                break
         for job, future in futures.items():
             if future.done():
                 self._place_computed(job, future)

@@ -89,12 +89,15 @@ class Supply(Struct, array_like=True, gc=False, tag=1):
     revision: int = 0
     # No job can start for this long, unless the queue changes.
     idle_s: float = 0.0
+    # The number of unclaimed jobs that are due.
     queued: int = 0
+    # Whether any job is waiting only for a worker. The worker's ``QueueWatchdog`` uses this to detect a stall.
     has_ready_jobs: bool = False
-    # The stored ``LongestInterval``.
+    # How long healthy jobs have gone without progress, as an encoded ``LongestInterval``.
     interval: bytes = b""
 
 
+# A payload is (function, sender's name without its node, receiving worker, message).
 _decoder: Final = LateDecoder(tuple[str, str, str, Demand | Supply])
 
 
@@ -121,7 +124,8 @@ class DispatchChannel:
         node_id, _, _ = worker.partition(" ")
         process, _, _ = worker.rpartition(" ")
         own_node_id, _, sender_suffix = sender.partition(" ")
-        if node_id != own_node_id and self._processes.is_up(process) and self._access.may_offer(node_id, function):
+        is_reachable = node_id != own_node_id and self._processes.is_up(process)
+        if is_reachable and self._access.may_offer(node_id, function):
             payload = msgspec.msgpack.encode((function, sender_suffix, worker, message))
             self._channel.send(node_id, Service.JOBS, payload, is_urgent=True, stream=JOBS_STREAM)
 

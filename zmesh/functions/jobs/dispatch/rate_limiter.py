@@ -46,8 +46,10 @@ class RateLimiter:
         self._workers = workers
         self._wakeup = wakeup
         self._loop = asyncio.get_running_loop()
-        self._cooldowns_s = {f"{store.keys.permit}{number}": each for number, each in enumerate(cooldowns_s(limit))}
-        # These dictionaries are indexed by the permit's key.
+        # These dictionaries are indexed by the permit's key. Unless a permit is reserved for an offer, it is either in
+        # ``_free``, or held by a worker (``_holders``), or cooling down (``_timers``).
+        cooldowns = enumerate(cooldowns_s(limit))
+        self._cooldowns_s = {f"{store.keys.permit}{number}": cooldown_s for number, cooldown_s in cooldowns}
         self._revisions = dict.fromkeys(self._cooldowns_s, 0)
         self._free = dict.fromkeys(self._cooldowns_s)
         self._holders: dict[str, str] = {}

@@ -16,7 +16,8 @@ class ReadyQueue:
         self.wakeup = asyncio.Event()
         # These jobs were taken off the queue, and are waiting until a worker that can run them has a free slot.
         self.skipped: dict[str, None] = {}
-        self._levels: dict[int, OrderedDict[str, None]] = {each: OrderedDict() for each in reversed(MessagePriority)}
+        # Each priority has an ordered set of job ids. The highest priority comes first.
+        self._levels: dict[int, OrderedDict[str, None]] = {level: OrderedDict() for level in reversed(MessagePriority)}
 
     def __bool__(self) -> bool:
         return any(self._levels.values())
@@ -36,4 +37,6 @@ class ReadyQueue:
 
     def pop(self) -> str:
         """Remove the next job, and return its id. The queue must not be empty."""
-        return next(filter(None, self._levels.values())).popitem(last=False)[0]
+        highest_nonempty = next(filter(None, self._levels.values()))
+        job_id, _ = highest_nonempty.popitem(last=False)
+        return job_id

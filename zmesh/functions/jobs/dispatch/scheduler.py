@@ -81,14 +81,14 @@ class Scheduler:
                 except MinorityPartition:
                     pass
                 except BacklogFull as error:
-                    self._report(f"a scheduled run is overdue: {error}")
+                    self._set_overdue_reason(f"a scheduled run is overdue: {error}")
                 if delay_s is None:
                     self.next_ms = inf
                 with suppress(TimeoutError):
                     async with asyncio.timeout(delay_s):
                         await self._wakeup.wait()
         finally:
-            self._report("")
+            self._set_overdue_reason("")
 
     async def _advance(self) -> float | None:
         """Update the stored schedule, or spawn a run that is due.
@@ -97,23 +97,32 @@ class Scheduler:
         """
         cron = self._cron
         state = self._state
-        if cron is None and self._state_revision and not self._candidates:
+        is_orphaned = self._state_revision > 0 and not self._candidates
+        if cron is None and is_orphaned:
             await self._write(Delete(self._store.keys.schedule))
             return RETRY_S
-        if cron is None or not self._candidates or max(self._candidates.values())[1] != self._fingerprint:
-            self._report("")
+
+        # Only the newest candidate's schedule applies.
+        newest_fingerprint: bytes | None = None
+        if self._candidates:
+            _, newest_fingerprint = max(self._candidates.values())
+        if cron is None or newest_fingerprint != self._fingerprint:
+            self._set_overdue_reason("")
             return None
+
         now_ms = self._runtime.wall_ms()
         if state is None or not state.is_for(cron):
-            await self._write(self._put(ScheduleState.new(cron, now_ms, 0 if state is None else state.last_ms)))
+            last_ms = 0 if state is None else state.last_ms
+            await self._write(self._put(ScheduleState.new(cron, now_ms, last_ms)))
             return RETRY_S
+
         occurrence_ms = state.next_ms(cron, now_ms)
         if occurrence_ms > now_ms:
-            self._report("")
+            self._set_overdue_reason("")
             self.next_ms = occurrence_ms
             return timer_s(occurrence_ms - now_ms)
         if state.last_job_id in self._open_jobs:
-            self._report(describe_overlap(self._store.function, state.last_job_id))
+            self._set_overdue_reason(describe_overlap(self._store.function, state.last_job_id))
             return None
         await self._spawn(state, state.started(cron, occurrence_ms))
         return RETRY_S
@@ -142,7 +151,8 @@ class Scheduler:
             Txn((unchanged(write.key, self._state_revision),), (write,)), self._store.timeout_s
         )
 
-    def _report(self, reason: str) -> None:
+    def _set_overdue_reason(self, reason: str) -> None:
+        """Begin the incident of an overdue run, or end it if ``reason`` is empty."""
         if reason:
             self._runtime.incidents.begin(IncidentKind.SCHEDULE_OVERDUE, source=self._store.function, reason=reason)
         else:

@@ -55,10 +55,13 @@ class ScopeRun:
         self.writer = writer
         self.scope = scope
         self.step = step
+        # The job's body has depth 0, its steps have depth 1, and so on.
         self.depth = depth
         self.has_failed = False
+        # These are the values that have not been repeated yet, by their positions in the output.
         self.expected: dict[int, _Emitted] = {}
         self._is_replaying = is_replaying
+        # These two index the positions in ``expected``. Positions that have left it are removed lazily.
         self._by_task: dict[bytes, deque[int]] = defaultdict(deque)
         self._by_digest: dict[int, deque[int]] = defaultdict(deque)
 
@@ -86,12 +89,17 @@ class ScopeRun:
         return True
 
     def _skip_to_expected(self, positions: deque[int]) -> bool:
+        """Drop the leading positions that are no longer expected. Returns whether any position is left."""
         while positions and positions[0] not in self.expected:
             positions.popleft()
         return bool(positions)
 
     def take_expected(self, task: bytes) -> list[int]:
-        return [position for position in self._by_task.pop(task, ()) if self.expected.pop(position, None)]
+        """Stop expecting the values of one task, and return their positions."""
+        positions = [position for position in self._by_task.pop(task, ()) if position in self.expected]
+        for position in positions:
+            del self.expected[position]
+        return positions
 
 
 class OutputWriter:
@@ -111,7 +119,9 @@ class OutputWriter:
         self._journal = journal
         self._lifecycle = lifecycle
         self._lock = threading.RLock()
+        # This is the position of the last item in the output.
         self._position = 0
+        # These encoded items have not been passed to the journal yet.
         self._pending: deque[bytes] = deque()
         self._is_flush_scheduled = False
         self._runs: dict[ScopeRun, None] = {}
@@ -133,13 +143,16 @@ class OutputWriter:
             self._journal.data_bytes += BATCH_OVERHEAD_BYTES
             for position, item in read_batch(name, values[name]):
                 self._position = position
-                if item.scope.partition(" ")[0] not in recorded:
+                # The output of a step with a recorded result is final. A scope's id begins with the step's name.
+                step_name, _, _ = item.scope.partition(" ")
+                if step_name not in recorded:
                     self._remember(item)
         for scope in list(self._provisional):
             if not self._is_replayed(scope):
                 self.supersede_step(scope)
 
     def _is_replayed(self, scope: str) -> bool:
+        """Whether a scope is replayed when it runs again: it is the job's body, or has recorded operations."""
         return not scope or bool(self._journal.entries_of(scope))
 
     def begin_run(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> ScopeRun:
@@ -154,6 +167,7 @@ class OutputWriter:
         return run
 
     def end_run(self, run: ScopeRun, *, has_failed: bool) -> None:
+        """End a run, and supersede the values of its scope that no longer belong in the output."""
         with self._lock:
             if has_failed:
                 run.has_failed = True
@@ -177,6 +191,7 @@ class OutputWriter:
             if run.expected:
                 if run.match(_Emitted(run.step, path, hash(json))):
                     return
+                # The task now emits other values than before, so the rest of its earlier output is withdrawn.
                 self._supersede(run.scope, run.take_expected(path))
             if self.size_bytes + len(json) > MAX_OUTPUT_BYTES:
                 raise MessageTooLarge(
@@ -255,7 +270,8 @@ class OutputWriter:
                     batch.append(msgspec.Raw(self._pending.popleft()))
                     size += len(batch[-1])
                 journal.require_format_6()
-                journal.add(journal.put_value(batch_name(self._position - len(self._pending)), _encode(batch)))
+                last_position = self._position - len(self._pending)
+                journal.add(journal.put_value(batch_name(last_position), _encode(batch)))
                 journal.data_bytes += BATCH_OVERHEAD_BYTES
                 self.size_bytes += BATCH_OVERHEAD_BYTES
                 if journal.data_bytes - self._claim.record.data_bytes > DATA_BYTES_TOLERANCE:

@@ -16,7 +16,7 @@ from zmesh.functions.jobs.status import JobState
 
 
 class JobFilter(NamedTuple):
-    """See ``Jobs.list``. A job must match all fields that are set."""
+    """Selects jobs. A job must match all fields that are set. ``Jobs.list`` documents each field."""
 
     function: str | None = None
     state: JobState | None = None
@@ -29,7 +29,8 @@ class JobFilter(NamedTuple):
         """The same filter in plain types. Raises ``UsageError``."""
         if self.state is not None and self.state not in tuple(JobState):
             raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {self.state!r:.60}")
-        if not all(isinstance(text, str) for text in ("" if self.owner is None else self.owner, self.id_prefix)):
+        owner = "" if self.owner is None else self.owner
+        if not all(isinstance(text, str) for text in (owner, self.id_prefix)):
             raise UsageError("owner and id_prefix must be strings")
         since = None if self.since is None else in_utc("since", self.since)
         until = None if self.until is None else in_utc("until", self.until)
@@ -49,7 +50,7 @@ class JobFilter(NamedTuple):
 
 
 def unknown_function_warning(function: str, known: Collection[str]) -> str:
-    """The warning of a bulk change for a function that is not among the known ones; otherwise "".
+    """Return a warning if a bulk retry or cancellation names an unknown function, and otherwise "".
 
     It is no error, because a script may clean up before the first worker has started.
     """

@@ -83,6 +83,7 @@ class JobIndex:
         await self._store.count_free_bytes()
         workers = await self._refresh()
         counts = {state.value: len(self._buckets.get(tag, ())) for state, tag in TAG_BY_STATE.items()}
+        # If the function has no worker, jobs that are stored as running count as queued.
         if self._store.blocked_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
@@ -103,6 +104,7 @@ class JobIndex:
         )
 
     def _oldest_queued_ms(self) -> int:
+        """Return since when the oldest job that is due has been waiting, or 0 if there is none."""
         times = [due_ms for due_ms in self._due_times[:1] if due_ms <= self._store.runtime.wall_ms()]
         for name in self._buckets_of(JobState.QUEUED):
             if name != _TIMED and name in self._buckets:
@@ -122,14 +124,18 @@ class JobIndex:
             return store.blocked_reason, waiting + counts["blocked"]
         if store.stall_reason and due:
             return store.stall_reason, due + counts["blocked"]
+
         later_formats = range(store.worker_format + 1, JOB_FORMAT + 1)
-        if hidden := sum(len(self._buckets.get(_OF_FORMAT % number, ())) for number in later_formats):
-            return NEEDS_LATER_WORKER, hidden
+        too_new = sum(len(self._buckets.get(_OF_FORMAT % number, ())) for number in later_formats)
+        if too_new:
+            return NEEDS_LATER_WORKER, too_new
+
         declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
         record = read_record(self._jobs[declined[0]].value) if declined else None
         if record is None:
             return "", 0
-        return describe_declined(declined[0].removeprefix(store.keys.status), record, len(declined)), len(declined)
+        example_id = declined[0].removeprefix(store.keys.status)
+        return describe_declined(example_id, record, len(declined)), len(declined)
 
     async def newest(self, wanted: JobFilter, before: float, limit: int) -> list[JobStatus]:
         """Return the matching jobs that were created before the store revision ``before``, the newest first."""
@@ -147,18 +153,23 @@ class JobIndex:
         await self._refresh()
         states = default_states if wanted.state is None else [wanted.state]
         names = dict.fromkeys(name for state in states for name in self._buckets_of(state))
+        # A state's bucket is named after its tag. The jobs in ``_TIMED`` and ``_BLOCKED`` are stored as queued.
         tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in names)
         prefix = self._store.keys.status + wanted.id_prefix
         owned = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
+
         found: list[KeyValue] = []
         # Copy the candidates, because the loop below yields to the event loop.
         candidates = list(self._candidates([wanted.owner] if wanted.owner else names))
         for number, entry in enumerate(reversed(candidates), start=1):
             if not number % BATCH:
                 await asyncio.sleep(0)
+            # Decoding is slow, so first apply the filters that do not need it.
             if entry.create_revision >= before or not entry.value.startswith(tags):
                 continue
-            record = read_record(entry.value) if entry.key.startswith(prefix) and entry.key in owned else None
+            if not entry.key.startswith(prefix) or entry.key not in owned:
+                continue
+            record = read_record(entry.value)
             if record is not None and self.matches(wanted, record):
                 found.append(entry)
                 if len(found) >= limit:
@@ -226,6 +237,7 @@ class JobIndex:
                     while self._revision < needed_revision:
                         self._changed.clear()
                         await self._changed.wait()
+            # After a timeout, an index that lags is good enough, but one that is still loading is not.
             if self._revision >= 0:
                 return workers
 
@@ -291,13 +303,15 @@ class JobIndex:
 
         ``sign`` is +1 when the job is added to the index, and -1 when it is removed.
         """
-        buckets: tuple[bytes | str, ...] = (entry.value[:1],)
+        tag = entry.value[:1]
+        buckets: tuple[bytes | str, ...] = (tag,)
         record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
         if record is None:
             return buckets
+
         if record.is_declined:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
-        elif record.wakes_ms and buckets == (_QUEUED,):
+        elif record.wakes_ms and tag == _QUEUED:
             buckets = (_TIMED,)
             # A job cannot be due before it was created, even if its requested start time is earlier.
             due_ms = max(record.wakes_ms, record.created_ms)
@@ -308,6 +322,7 @@ class JobIndex:
                 del self._due_times[position - 1]
         if record.is_hidden and not record.has_ended:
             buckets += (_OF_FORMAT % record.format,)
+
         if not record.owner:
             return buckets
         if not record.has_ended:

@@ -49,21 +49,26 @@ class Arguments(NamedTuple):
 
 def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:
     """Decode a job's arguments, reusing the defaults that an earlier attempt stored. Raises ``InvalidArguments``."""
-    known = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
-    values = _decode(signature, payload, known)
-    if known.set_orders:
-        values = restore_set_orders(values, known.set_orders)
-    set_orders = known.set_orders or record_set_orders(values)
-    is_complete = _packed(values) == payload
+    earlier = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
+    values = _decode(signature, payload, earlier)
+    if earlier.set_orders:
+        values = restore_set_orders(values, earlier.set_orders)
+    set_orders = earlier.set_orders or record_set_orders(values)
+
+    # If encoding the values gives the payload again, decoding has filled in no defaults.
+    is_complete = _try_encode(values) == payload
     if is_complete and not set_orders:
         return Arguments(values)
-    completion = FilledDefaults() if is_complete else _completion(signature, payload, values)
-    completion.set_orders = set_orders
-    data = msgspec.msgpack.encode(completion)
-    if completion == known or len(data) > MAX_VALUE_BYTES:
+
+    defaults = FilledDefaults() if is_complete else _find_filled_defaults(signature, payload, values)
+    defaults.set_orders = set_orders
+    data = msgspec.msgpack.encode(defaults)
+    if defaults == earlier or len(data) > MAX_VALUE_BYTES:
         return Arguments(values)
-    again = _decode(signature, payload, known)
-    return Arguments(values, data, any(_packed(again[name]) != _packed(value) for name, value in values.items()))
+
+    decoded_again = _decode(signature, payload, earlier)
+    is_volatile = any(_try_encode(decoded_again[name]) != _try_encode(value) for name, value in values.items())
+    return Arguments(values, data, is_volatile)
 
 
 def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) -> dict[str, Any]:
@@ -82,27 +87,31 @@ def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) ->
         with suppress(Mismatch):
             earlier[name] = reader_of(Any).restore(data)
     for name, value in earlier.items():
-        if name in values and _packed(value) != _packed(values[name]):
+        if name in values and _try_encode(value) != _try_encode(values[name]):
             values[name] = value
     return values
 
 
-def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) -> FilledDefaults:
+def _find_filled_defaults(signature: Signature, payload: bytes, values: dict[str, Any]) -> FilledDefaults:
+    """Compare the decoded ``values`` with the caller's ``payload``, and return what decoding has added."""
     sent: dict[str, msgspec.Raw] = {}
     with suppress(*UNREADABLE):
-        sent = (msgspec.json if is_json(payload) else msgspec.msgpack).decode(payload, type=dict[str, msgspec.Raw])
+        codec = msgspec.json if is_json(payload) else msgspec.msgpack
+        sent = codec.decode(payload, type=dict[str, msgspec.Raw])
+
     completion = FilledDefaults()
     completed = []
     for name, value in values.items():
         if name in sent:
             # Scalars have no fields that decoding could fill with defaults.
-            if type(value) not in SCALARS and bytes(sent[name]) != _packed(value):
+            if type(value) not in SCALARS and bytes(sent[name]) != _try_encode(value):
                 completed.append(name)
-        elif (data := _untyped(value)) is not None:
+        elif (data := _encode_untyped(value)) is not None:
             completion.omitted[name] = data
         # Skip defaults that cannot be serialized, such as an API client.
-        elif _packed(value) is not None:
+        elif _try_encode(value) is not None:
             completed.append(name)
+
     if completed:
         # Truncate large strings and bytes to save space. This loses nothing, because later attempts read these
         # arguments from ``payload``. Leaving them out would make decoding fail.
@@ -110,14 +119,16 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         stubs = {name: text[:KIB] for name, text in texts.items() if len(text) > VALUE_BYTES}
         with suppress(Mismatch, InvalidArguments, TypeError):
             # Pass copies, because ``record_arguments`` skips any value that is the same object as its default.
-            whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
+            copies = {name: copy(values[name]) for name in completed}
+            whole = signature.record_arguments(values | stubs | copies)
+            # Check that a later attempt will be able to decode the result.
             signature.restore_arguments(whole)
             completion.whole = whole
             completion.completed = completed
     return completion
 
 
-def _untyped(value: object) -> bytes | None:
+def _encode_untyped(value: object) -> bytes | None:
     """Encode a value that can be decoded without a type annotation. Return None for others, such as dataclasses."""
     reader = reader_of(Any)
     # Comparing NumPy arrays with ``==`` below raises ``ValueError``.
@@ -129,7 +140,7 @@ def _untyped(value: object) -> bytes | None:
     return None
 
 
-def _packed(value: object) -> bytes | None:
+def _try_encode(value: object) -> bytes | None:
     with suppress(Mismatch):
         return write(value)
     return None

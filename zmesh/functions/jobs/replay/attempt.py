@@ -60,6 +60,7 @@ class AttemptContext:
         store = context.store
         self.context = context
         self.runtime = store.runtime
+        # A job that is suspected of crashing workers runs in isolation. This callback ends the isolation.
         self.release_isolation = release_isolation
         self.lifecycle = Lifecycle(context.tasks)
         self.claim = Claim(store, context.stalled_writes, self.lifecycle, job_id, record, revision, on_cancel)
@@ -67,6 +68,7 @@ class AttemptContext:
         self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
         self.credentials = Credentials(self.runtime.sealer)
+        # This is true if an operator has let the job continue with code that does not match its history.
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
@@ -79,6 +81,7 @@ class AttemptContext:
         self.answer_wakeup = asyncio.Event()
         # This sorted list has the end time of each sleep.
         self._wakeups_ms: list[int] = []
+        # This maps each waiting part of the job to the reason why it waits. The job's status shows the first reason.
         self._obstacles: dict[object, str] = {}
 
     def close(self) -> None:
@@ -124,7 +127,9 @@ class AttemptContext:
         """Show in the job's status why ``owner``, a part of the job, is waiting. An empty reason ends that."""
         if reason:
             self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
-        if reason or self._obstacles.pop(owner, ""):
+            self.journal.flush_soon(0.0)
+        elif owner in self._obstacles:
+            del self._obstacles[owner]
             self.journal.flush_soon(0.0)
 
     def _on_idle(self) -> None:

@@ -1,4 +1,16 @@
-"""Delivers the outcomes of a job's operations in a repeatable order, and detects when a replay diverges."""
+"""Delivers the outcomes of a job's operations in a repeatable order, and detects when a replay diverges.
+
+A job's code can take another branch if its steps finish in another order. So an operation (a step, a sleep, and so on)
+never returns directly. It *parks* on a future, and the ``Driver`` of its *scope* (the job or the enclosing step)
+resumes it. ``Driver._advance`` is the main loop's body, and the best place to start reading. It has two phases:
+
+1. Replay. Go through the events of the job's history. Wait until the code starts the recorded operation, then deliver
+   the recorded outcome, or fire the recorded timer.
+2. Record. Let new operations run, store their outcomes, and then deliver them.
+
+A job gives up its concurrency slot when none of its parts can run. The calls of ``JobSlot.hold`` and ``release`` in
+this module keep count of the parts that can.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +79,7 @@ class Driver:
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
         # This ordered set has everything that the job or step is awaiting, including waits that are not recorded.
-        self._open: dict[object, None] = {}
+        self._awaited: dict[object, None] = {}
         self.running = 0  # This counts the operations that are executing.
         self.finished: deque[tuple[JobOperation, Entry]] = deque()
         self._attempt = attempt
@@ -90,18 +102,18 @@ class Driver:
         # These operations have no exact match in the job's history. They may get an approximate match later, such as a
         # recorded call of the same step with different arguments.
         self._unnamed: dict[JobOperation, None] = {}
-        self._numbers = count()
+        self._tiebreakers = count()
 
         self._task: asyncio.Task[None] | None = None
         # This event is set when an operation starts or finishes, or when the job's code stops awaiting one.
         self._activity = asyncio.Event()
         # This is true once the job's code has had enough loop iterations to react to the last outcome.
-        self._is_settled = False
+        self._has_code_reacted = False
         # This is the deadline for the job's code to reproduce the next recorded event, on the event loop's clock.
         # It is None until the driver has to wait.
         self._deadline: float | None = None
         # This is the position of the first recorded event that the job's code has failed to reproduce.
-        self._departure = NEVER
+        self._diverged_at = NEVER
 
         if self._history.events:
             self._clock.begin_replay(self._activity.set, is_exact=self._calls.has_origins)
@@ -114,25 +126,30 @@ class Driver:
     def begin(self, owner: object) -> None:
         """Note that the current task awaits ``owner``, an operation or an unrecorded wait, until ``end`` is called."""
         # The first open operation takes over the scope's hold on the slot, and the last one gives it back.
-        if self._open or self._clock.is_closed:
+        if self._awaited or self._clock.is_closed:
             self._slot.hold()
-        if self._open:
-            # If several operations were already open, they are known not to be alone.
-            for each in (owner, next(iter(self._open))):
-                if isinstance(each, JobOperation):
-                    each.is_alone = False
-        self._open[owner] = None
+        if self._awaited:
+            # The operations overlap. Of the earlier ones, only the oldest can still be marked as running alone.
+            oldest = next(iter(self._awaited))
+            for overlapping in (owner, oldest):
+                if isinstance(overlapping, JobOperation):
+                    overlapping.is_alone = False
+        self._awaited[owner] = None
         self._lifecycle.track(owner)
 
     def end(self, owner: object) -> None:
-        del self._open[owner]
+        del self._awaited[owner]
         self._lifecycle.untrack(owner)
-        if self._open or self._clock.is_closed:
+        if self._awaited or self._clock.is_closed:
             self._slot.release()
 
     def unreplayed(self) -> list[Entry]:
         """Return the history entries of this job or step that its code has not reached yet."""
-        return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
+        entries = list(self._history.required.values())
+        is_job_scope = not self._recorder.id
+        if is_job_scope:
+            entries += self._journal.legacy.unreplayed()
+        return entries
 
     async def replay(self, operation: JobOperation, entry: Entry | None) -> None:
         """Wait until the recorded outcome ``entry`` is delivered, or else until the operation may run.
@@ -173,9 +190,10 @@ class Driver:
 
     def _queue_unordered(self, operation: JobOperation, entry: Entry) -> None:
         if entry.outcome is not EntryOutcome.ABANDONED:
-            heappush(self._unordered, (entry.ended, next(self._numbers), operation))
+            heappush(self._unordered, (entry.ended, next(self._tiebreakers), operation))
 
     def hold(self, operation: JobOperation) -> None:
+        """Register an operation that has no recorded outcome, and may not run before the replay allows it."""
         operation.entry = None
         self._held[operation] = None
         if not operation.identity.name.text:
@@ -185,9 +203,10 @@ class Driver:
         """Whether an operation that has no recorded outcome must wait for the replay before it runs."""
         if self._history.events or self._history.required or self._unordered:
             return True
-        return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
+        return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_unreplayed_legacy_step(operation)
 
-    def _has_legacy_namesake(self, operation: JobOperation) -> bool:
+    def _has_unreplayed_legacy_step(self, operation: JobOperation) -> bool:
+        """Whether an older zmesh has stored a result for a step with this title, which still awaits replay."""
         legacy = self._journal.legacy
         if not legacy.has_any or self._recorder.id or self._history.is_unblocked:
             return False
@@ -210,7 +229,7 @@ class Driver:
             return False
         self._slot.hold()
         operation.future.set_result(None)
-        self._is_settled = False
+        self._has_code_reacted = False
         return True
 
     def forget(self, operation: JobOperation) -> bool:
@@ -222,6 +241,7 @@ class Driver:
         return self._unmatch(operation)
 
     def _unmatch(self, operation: JobOperation) -> bool:
+        """Remove an operation from those that wait for a recorded outcome. Returns whether it was among them."""
         if not self._matched or operation.entry is None or self._matched.get(operation.entry.key) is not operation:
             return False
         del self._matched[operation.entry.key]
@@ -231,17 +251,19 @@ class Driver:
     def _note_begin(self, entry: Entry) -> None:
         """Note that the job's code has started the operation that ``entry`` records."""
         self._begun.add(entry.of_try)
-        self._clock.note_begin(entry.began[1])
+        _, began_us = entry.began
+        self._clock.note_begin(began_us)
 
     def close(self) -> None:
         self.end_replay()
         self._activity.set()
-        if not self._open:
+        if not self._awaited:
             self._slot.release()
 
     # -- delivering ----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
+        """Signal that there may be something to deliver, and start the driver's task unless it is running."""
         self._activity.set()
         self._clock.has_waiting_operations = bool(self._matched or self._held)
         if self._task is None and not self._lifecycle.is_over:
@@ -264,60 +286,85 @@ class Driver:
     async def _advance(self) -> bool:
         """Do one unit of work, such as replaying an event or delivering outcomes. Returns False if there is none."""
         events = self._history.events
+
         # The replay comes first: deliver whichever is earlier, an unordered outcome or the next ordered event.
-        if self._unordered and not (events and events[0].position < self._unordered[0][0]):
+        next_unordered = self._unordered[0][0] if self._unordered else NEVER
+        next_ordered = events[0].position if events else NEVER
+        if self._unordered and next_unordered <= next_ordered:
             await self._deliver_unordered()
-        elif events:
-            await self._follow(events[0])
-        elif self._clock.is_replaying:
-            await self._settle_if_concurrent()
+            return True
+        if events:
+            await self._replay_event(events[0])
+            return True
+        if self._clock.is_replaying:
+            await self._let_code_react_if_racing()
             self.end_replay()
-        elif self._unnamed:
-            await self._name_remaining()
-        elif self._lifecycle.state is AttemptState.CANCEL_PENDING and (
-            self.running or self.finished or not self.unreplayed()
-        ):
+            return True
+
+        # The replay is over. Continue with everything that has waited for its end.
+        if self._unnamed:
+            await self._match_unnamed()
+            return True
+        is_cancel_pending = self._lifecycle.state is AttemptState.CANCEL_PENDING
+        has_new_operations = bool(self.running or self.finished)
+        if is_cancel_pending and (has_new_operations or not self.unreplayed()):
             await self._await_cancel()
-        elif not (self._held and self._release_held()):
-            if self.finished:
-                await self._record_turn()
-            elif (self._held or self._matched) and not (self.running or self._clock.is_closed):
-                # Operations are waiting, but nothing is running that could release them. Unless the job's code makes
-                # progress soon, it has diverged from its history.
-                if not await self._wait_for_code(self._clock.seconds_until(0)):
-                    await self._depart()
-            else:
-                return False
+            return True
+        has_released = self._release_held() if self._held else False
+        if has_released:
+            return True
+
+        if self.finished:
+            await self._record_turn()
+            return True
+
+        is_stalled = bool(self._held or self._matched) and not self.running
+        if not is_stalled or self._clock.is_closed:
+            return False
+        # Operations are waiting, but nothing is running that could release them. Unless the job's code makes progress
+        # soon, it has diverged from its history.
+        has_progressed = await self._wait_for_code(self._clock.seconds_until(0))
+        if not has_progressed:
+            await self._handle_divergence()
         return True
 
-    async def _settle(self, *, again: bool = False) -> None:
+    async def _let_code_react(self, *, again: bool = False) -> None:
         """Yield to the event loop several times, so that the job's code can react to the delivered outcomes.
 
-        The number of iterations is fixed, because asyncio does not report when the loop is idle.
+        The number of iterations is fixed, because asyncio does not report when the loop is idle. If the code has
+        already had its time since the last delivery, this does nothing, unless ``again`` is true.
         """
-        if again or not self._is_settled:
-            self._is_settled = True
+        if again or not self._has_code_reacted:
+            self._has_code_reacted = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
 
-    async def _settle_if_concurrent(self) -> None:
-        """Call ``_settle`` if an outcome could race with another operation or, in a replay, with any other activity.
+    async def _let_code_react_if_racing(self) -> None:
+        """Let the code react if an outcome could race with another operation or, in a replay, with any activity.
 
         The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
         """
-        if len(self._open) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
-            await self._settle()
+        if len(self._awaited) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
+            await self._let_code_react()
 
     def _deliver(self, operation: JobOperation) -> None:
+        """Resume a parked operation with its outcome, which is either replayed or new."""
         entry = operation.entry
-        if entry is not None and self._unpark(operation):
-            self._lifecycle.note_progress()
-            if self._unmatch(operation):
-                self.consume(entry)
-            elif entry.outcome is EntryOutcome.RESULT and operation.kind not in REPEATABLE:
-                self._history.progress = max(self._history.progress, entry.began)
+        if entry is None:
+            return
+        is_resumed = self._unpark(operation)
+        if not is_resumed:
+            return
+
+        self._lifecycle.note_progress()
+        is_replayed = self._unmatch(operation)
+        if is_replayed:
+            self.consume(entry)
+        elif entry.outcome is EntryOutcome.RESULT and operation.kind not in REPEATABLE:
+            self._history.progress = max(self._history.progress, entry.began)
 
     def consume(self, entry: Entry) -> None:
+        """Mark an entry as replayed. An entry without a name was stored by an older zmesh (see ``legacy.py``)."""
         if entry.name:
             self._history.consume(entry)
         else:
@@ -340,11 +387,14 @@ class Driver:
                 break
             self.finished.popleft()
             is_result = entry.outcome is EntryOutcome.RESULT
-            if (is_result and not self._attempt.claim.is_cancelled) or not operation.future.cancelled():
+            # A result is worth storing even if the code no longer awaits it, because the step's next try can use it.
+            is_reusable = is_result and not self._attempt.claim.is_cancelled
+            if is_reusable or not operation.future.cancelled():
                 operation.entry = outcomes[operation] = replace(entry, ended=(turn, self._clock.now()))
                 writes += [self._recorder.put(operation.entry), *operation.writes]
                 is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
                 can_wait = can_wait and is_repeatable and operation.is_alone
+
         if can_wait and not (self._journal.is_behind or self._attempt.restart):
             self._journal.add(*writes)
             self._journal.flush_soon()
@@ -357,23 +407,30 @@ class Driver:
                 self.finished.extendleft(reversed(outcomes.items()))
                 return
             self._attempt.release_isolation()
+
+        # Only tests with ``restart_after_every_step`` set ``restart``.
         if self._attempt.restart is not None and outcomes and not self._would_repeat_step(outcomes):
             # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
             # belongs to the worker.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
+
         await self._slot.acquire()
         await self._clock.make_room()
         self._recorder.note_wakeups()
         self._recorder.turn = turn
         for operation in outcomes:
             self._deliver(operation)
-        await self._settle_if_concurrent()
+        await self._let_code_react_if_racing()
 
     def _would_repeat_step(self, recorded: dict[JobOperation, Entry]) -> bool:
         """Whether restarting the job now would repeat a running step that has recorded no operations of its own."""
-        others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
-        steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
-        return not all(self._journal.entries_of(step.scope_id) for step in steps)
+        for operation in self._lifecycle.tracked():
+            if not isinstance(operation, JobOperation) or operation in recorded:
+                continue
+            is_running_step = operation.kind is OperationKind.STEP and operation.has_started
+            if is_running_step and not self._journal.entries_of(operation.scope_id):
+                return True
+        return False
 
     def _release_held(self) -> bool:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
@@ -392,73 +449,84 @@ class Driver:
     # -- replaying -----------------------------------------------------------------------------------------------------
 
     async def _deliver_unordered(self) -> None:
-        await self._settle_if_concurrent()
+        await self._let_code_react_if_racing()
         await self._slot.acquire()
         _, _, operation = heappop(self._unordered)
         self._deliver(operation)
-        await self._settle_if_concurrent()
+        await self._let_code_react_if_racing()
 
-    async def _follow(self, event: ReplayEvent) -> None:
+    async def _replay_event(self, event: ReplayEvent) -> None:
         """Try to replay the next event of the job's history. On success, remove the event from the queue."""
         events = self._history.events
-        time_us = event.position[1]
+        turn, time_us = event.position
         if event.action is Action.RESTART:
-            await self._settle()
+            await self._let_code_react()
             self._clock.restart_at(time_us)
         elif event.action is Action.CANCEL:
-            await self._settle()
+            await self._let_code_react()
             await self._fire_timers(time_us)
             await self._cancel()
         elif event.wakeups is not None:
             if not await self._replay_wakeups(event.wakeups):
                 return
-        elif not await self._reach(event):
+        elif not await self._wait_until_reproduced(event):
             return
         elif event.action is Action.DELIVER:
             await self._replay_turn(event)
             return
+
+        # ``end_replay`` may have emptied the queue in the meantime.
         if events and events[0] is event:
             events.popleft()
             self._deadline = None
-            self._recorder.turn = max(self._recorder.turn, event.position[0])
+            self._recorder.turn = max(self._recorder.turn, turn)
             self._clock.move_to(time_us)
 
     async def _replay_turn(self, first: ReplayEvent) -> None:
+        """Deliver the recorded outcomes that belong to the same turn as ``first``, in one iteration of the loop."""
+        turn, first_us = first.position
         events = self._history.events
         # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
-        await self._settle_if_concurrent()
-        await self._fire_timers(first.position[1])
+        await self._let_code_react_if_racing()
+        await self._fire_timers(first_us)
         await self._slot.acquire()
-        self._recorder.turn = first.position[0]
-        while events and events[0].action is Action.DELIVER and events[0].position[0] == self._recorder.turn:
-            event = events.popleft()
-            self._clock.move_to(event.position[1])
-            self._history.ordered.discard(event.entry.of_try)
-            if (operation := self._matched.get(event.entry.key)) is not None:
-                self._deliver(operation)
-        await self._settle_if_concurrent()
 
-    async def _reach(self, event: ReplayEvent) -> bool:
+        self._recorder.turn = turn
+        while events:
+            event_turn, time_us = events[0].position
+            if events[0].action is not Action.DELIVER or event_turn != turn:
+                break
+            entry = events.popleft().entry
+            self._clock.move_to(time_us)
+            self._history.ordered.discard(entry.of_try)
+            operation = self._matched.get(entry.key)
+            if operation is not None:
+                self._deliver(operation)
+        await self._let_code_react_if_racing()
+
+    async def _wait_until_reproduced(self, event: ReplayEvent) -> bool:
         """Wait for the job's code to do what ``event`` recorded: start an operation, or stop awaiting one.
 
         Returns True if the replay can move on to the next event, or False if the caller must try again.
         """
-        time_us = event.position[1]
+        _, time_us = event.position
         must_begin = event.action is Action.AWAIT_BEGIN and event.entry.of_try not in self._begun
         must_abandon = event.action is Action.AWAIT_ABANDON and event.entry.key in self._matched
         if not (must_begin or must_abandon):
             return True
+
+        # The code may need a timer to get there. Fire the due timers one at a time, until the code does something.
         for _ in range(MAX_TIMERS):
-            if not self._is_settled:
+            if not self._has_code_reacted:
                 self._activity.clear()
                 for _tick in range(SETTLE_TICKS):
                     await asyncio.sleep(0)
                     if self._activity.is_set():
                         return False
-                self._is_settled = True
+                self._has_code_reacted = True
             if not self._clock.fire_next(time_us + TIMER_SLACK_US):
                 break
-            self._is_settled = False
+            self._has_code_reacted = False
         else:
             self._clock.move_to(time_us)
         return await self._wait_or_skip(event)
@@ -469,25 +537,34 @@ class Driver:
         This first waits for the code. It then looks for a waiting operation that resembles the recorded one, such as a
         sleep of another duration. If there is none, it gives up. Returns True if the replay should skip the event.
         """
-        if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
+        # Waiting is pointless while all of the job's tasks are idle, so try an approximate match first.
+        if self._unnamed and self._tasks.is_idle and self._match_approximately(event.entry):
             return False
-        is_skipping = self._departure != NEVER and bool(self._matched)
-        if not is_skipping and await self._wait_for_code(self._expected_s(event.position[1])):
-            return False
-        if self._adopt_sleep(event.entry) or self._name_recorded(event.entry):
+
+        # After one event has been skipped, the following ones are skipped without another wait.
+        is_skipping = self._diverged_at != NEVER and bool(self._matched)
+        if not is_skipping:
+            _, time_us = event.position
+            has_progressed = await self._wait_for_code(self._expected_s(time_us))
+            if has_progressed:
+                return False
+
+        # Relax the replay in stages: accept a similar operation, then timers in any order, then any recorded call.
+        if self._adopt_sleep(event.entry) or self._match_approximately(event.entry):
             return False
         if self._clock.approximate():
-            self._is_settled = False
+            self._has_code_reacted = False
             return False
-        if not self._matched and self._name_recorded(None):
+        if not self._matched and self._match_approximately(entry=None):
             return False
-        self._departure = min(self._departure, event.position)
+
+        self._diverged_at = min(self._diverged_at, event.position)
         if not self._matched:
-            await self._depart()
+            await self._handle_divergence()
             return False
         # The job's code already awaits an operation from later in its history. So a deploy has probably removed or
         # moved the operation of ``event``. Skip the event, but keep its outcome in case the code asks for it later.
-        self._unorder(event.entry)
+        self._make_unordered(event.entry)
         return True
 
     def _expected_s(self, time_us: int) -> float:
@@ -506,7 +583,7 @@ class Driver:
         for _ in range(MAX_TIMERS):
             if not self._clock.fire_next(until_us):
                 return
-            await self._settle(again=True)
+            await self._let_code_react(again=True)
 
     async def _wait_for_code(self, expected_s: float) -> bool:
         """Wait for the job's code to make progress. Returns False if the wait times out."""
@@ -530,8 +607,8 @@ class Driver:
             self._attempt.busy_replays += 1
         # If the event loop was blocked, the job's code had no chance to run before the timeout. Let it run now.
         if not self._activity.is_set():
-            await self._settle(again=True)
-        self._is_settled = not self._activity.is_set()
+            await self._let_code_react(again=True)
+        self._has_code_reacted = not self._activity.is_set()
         return self._activity.is_set()
 
     async def _wait_for_activity(self) -> None:
@@ -565,7 +642,7 @@ class Driver:
                 return True
         return False
 
-    def _unorder(self, entry: Entry) -> None:
+    def _make_unordered(self, entry: Entry) -> None:
         if entry.of_try in self._history.ordered:
             self._history.ordered.remove(entry.of_try)
             if (operation := self._matched.get(entry.key)) is not None:
@@ -574,15 +651,16 @@ class Driver:
     def end_replay(self) -> None:
         """Stop enforcing the recorded order. The job's code can still get the remaining recorded outcomes."""
         history = self._history
+        last_turn, end_us = history.end
         if history.events or not self._clock.is_replaying:
-            self._clock.restart_at(history.end[1])
+            self._clock.restart_at(end_us)
         while history.events:
-            self._unorder(history.events.pop().entry)
-        self._clock.move_to(history.end[1])
+            self._make_unordered(history.events.pop().entry)
+        self._clock.move_to(end_us)
         self._clock.end_replay()
-        self._recorder.turn = max(self._recorder.turn, history.end[0])
+        self._recorder.turn = max(self._recorder.turn, last_turn)
 
-    async def _depart(self) -> None:
+    async def _handle_divergence(self) -> None:
         """Handle a job whose code no longer does what its history recorded.
 
         The unexpected operations are run if that is safe. Otherwise, the job stops in the state ``BLOCKED``.
@@ -595,19 +673,25 @@ class Driver:
                 self.consume(operation.entry)
             self.hold(operation)
         self._matched.clear()
+
         held = [operation for operation in self._held if not operation.future.done()]
-        suspects = [operation for operation in held if self._history.required or self._has_legacy_namesake(operation)]
+        # A suspect may repeat recorded work under another name, because the history has entries that nothing matched.
+        suspects = [
+            operation for operation in held if self._history.required or self._has_unreplayed_legacy_step(operation)
+        ]
+        harmless = [operation for operation in suspects if operation.kind in REPEATABLE]
         is_cancelled = self._lifecycle.state is AttemptState.CANCEL_PENDING
         if is_cancelled and self.unreplayed():
             self._lifecycle.block(_explain_divergence(held[0] if held else None, self.unreplayed()))
-        elif harmless := [operation for operation in suspects if operation.kind in REPEATABLE]:
+        elif harmless:
             self._release(harmless)
         elif suspects and self._attempt.may_diverge:
             self._history.required.clear()
             self._history.is_unblocked = True
-            self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._departure)
+            self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._diverged_at)
         elif suspects:
             reason = _explain_divergence(suspects[0], self.unreplayed())
+            # Give the running steps time to finish before the job is blocked.
             self._slot.release()
             try:
                 await self._slot.drain(STEP_GRACE_S)
@@ -623,27 +707,27 @@ class Driver:
         Returns True once the whole batch has been replayed. Until then, the caller must call this again.
         """
         clock = self._clock
-        await self._settle()
+        await self._let_code_react()
         if not clock.is_exact:
             await self._fire_timers(group.time_us)
             return True
-        wakeups = self._take_counted(group) if group.counts else self._find_together(group)
+        wakeups = self._take_counted(group) if group.counts else self._find_simultaneous(group)
         if wakeups is not None:
             await self._slot.acquire()
             for wakeup in wakeups:
                 clock.fire(wakeup)
             self._deadline = None
             clock.move_to(min(wakeups[0].due_us, group.time_us) if group.counts else group.time_us)
-            await self._settle(again=True)
+            await self._let_code_react(again=True)
             return not group.counts
         if clock.fire_next(group.time_us):
-            self._is_settled = False
+            self._has_code_reacted = False
         elif not await self._wait_for_code(self._expected_s(group.time_us)):
             clock.approximate()
-            self._is_settled = False
+            self._has_code_reacted = False
         return False
 
-    def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
+    def _find_simultaneous(self, group: WakeupGroup) -> list[Wakeup] | None:
         """Find the job's pending timers and threads that correspond to the recorded ones in ``group``.
 
         Returns None if any of them is not ready yet.
@@ -684,20 +768,26 @@ class Driver:
 
     # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
-    async def _name_remaining(self) -> None:
+    async def _match_unnamed(self) -> None:
         """Look for approximate matches for the operations that had no exact match in the job's history.
 
         This runs after the replay. Operations that still have no match are executed as new operations.
         """
-        await self._settle(again=True)
+        await self._let_code_react(again=True)
         has_entries = any(self._calls.may_repeat(operation.identity) for operation in self._unnamed)
-        if self._unordered or (has_entries and not self._tasks.is_idle and await self._wait_for_code(0.0)):
+        if self._unordered:
             return
-        if not self._name_recorded(None):
+        # A task that is still busy may yet make a call that matches better.
+        if has_entries and not self._tasks.is_idle:
+            has_progressed = await self._wait_for_code(expected_s=0.0)
+            if has_progressed:
+                return
+        has_matched = self._match_approximately(entry=None)
+        if not has_matched:
             self._release(list(self._unnamed))
-        await self._settle()
+        await self._let_code_react()
 
-    def _name_recorded(self, entry: Entry | None) -> bool:
+    def _match_approximately(self, entry: Entry | None) -> bool:
         """Match a waiting operation with the history entry ``entry``, and resume the operation.
 
         If ``entry`` is None, any unused history entry can match. Returns whether a match was found.
@@ -705,7 +795,7 @@ class Driver:
         found = self._calls.match([operation.identity for operation in self._unnamed], entry)
         if found is not None:
             identity, name = found
-            operation = next(each for each in self._unnamed if each.identity is identity)
+            operation = next(waiting for waiting in self._unnamed if waiting.identity is identity)
             operation.identity = replace(identity, name=name)
             self._release([operation])
         return found is not None
@@ -724,12 +814,12 @@ class Driver:
                 await self._lifecycle.cancel_delivered.wait()
             finally:
                 self._attempt.busy_replays += 1
-            await self._settle(again=True)
+            await self._let_code_react(again=True)
             return
-        await self._settle()
+        await self._let_code_react()
         if self._unordered:
             return
-        if self._recorder.has_entries or self._open:
+        if self._recorder.has_entries or self._awaited:
             self._recorder.note_mark(EntryOutcome.CANCELLED)
         await self._cancel()
 
@@ -738,9 +828,10 @@ class Driver:
         is_resuming = self._resume_steps()
         while is_resuming:
             await asyncio.sleep(0.001)
+            # The count includes this driver. The others belong to steps.
             is_resuming = self._attempt.busy_replays > 1
         self._lifecycle.deliver_cancel()
-        await self._settle(again=True)
+        await self._let_code_react(again=True)
 
     def _resume_steps(self) -> bool:
         """Resume the steps that an earlier attempt left unfinished, so that they can clean up on cancellation.
@@ -753,6 +844,7 @@ class Driver:
 
 
 def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
+    """Explain to the user why the job is blocked: the code starts ``new``, but has not asked for ``unreplayed``."""
     namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)

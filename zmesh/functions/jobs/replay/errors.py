@@ -101,7 +101,7 @@ class Placeholder:
         If the original value had no such attribute, raise ``AttributeError`` instead. Traceback formatters probe for
         optional attributes, and printing a traceback must not trigger ``on_use``.
         """
-        names = _part_of(self).names
+        names = _placeholder_part(self).names
         if name.startswith("__"):
             is_missing = name not in ("__class__", "__dict__")
         else:
@@ -111,10 +111,18 @@ class Placeholder:
         _use(self)
 
     def __str__(self) -> str:
-        return (_part_of(self).texts or _use(self))[0]
+        texts = _placeholder_part(self).texts
+        if texts is None:
+            _use(self)
+        as_str, _ = texts
+        return as_str
 
     def __repr__(self) -> str:
-        return (_part_of(self).texts or ("", "<not recorded>"))[1]
+        texts = _placeholder_part(self).texts
+        if texts is None:
+            return "<not recorded>"
+        _, as_repr = texts
+        return as_repr
 
     def __format__(self, spec: str) -> str:
         return _use(self) if spec else str(self)
@@ -130,7 +138,7 @@ for _name in _USES:
 
 
 def record_error(error: BaseException) -> bytes:
-    recorded = _recorded(error, MAX_DEPTH)
+    recorded = _to_recorded_error(error, MAX_DEPTH)
     data = msgspec.msgpack.encode(recorded)
     if len(data) > MAX_ERROR_BYTES and not isinstance(error, LargeError):
         args = [RecordedPart() for _ in recorded.args]
@@ -157,7 +165,7 @@ def restore_error(data: bytes, function: object, on_missing: Callable[[str], Non
 # -- recording ---------------------------------------------------------------------------------------------------------
 
 
-def _recorded(error: BaseException, depth: int) -> RecordedError:
+def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, Exception) and not is_substitute(kind)]
     classes = [(kind.__module__, kind.__qualname__) for kind in ancestry[:MAX_CLASSES]]
     recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
@@ -166,17 +174,20 @@ def _recorded(error: BaseException, depth: int) -> RecordedError:
     args = error.args if len(error.args) <= MAX_ARGS else (recorded.text,)
     if isinstance(error, _validation_error_class()):
         args = (error.title,)
-        for each in error.errors():
-            context = {name: _part(value, depth) for name, value in each["ctx"].items()} if "ctx" in each else None
-            recorded.problems.append((each["type"], each["msg"], each["loc"], _part(each["input"], depth), context))
+        for problem in error.errors():
+            context = None
+            if "ctx" in problem:
+                context = {name: _part(value, depth) for name, value in problem["ctx"].items()}
+            invalid_input = _part(problem["input"], depth)
+            recorded.problems.append((problem["type"], problem["msg"], problem["loc"], invalid_input, context))
     if isinstance(error, ExceptionGroup):
         args = (error.message,)
         recorded.attributes.pop("exceptions", None)
-        recorded.members = [_recorded(member, depth - 1) for member in error.exceptions] if depth else []
+        recorded.members = [_to_recorded_error(member, depth - 1) for member in error.exceptions] if depth else []
     max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
     recorded.args = [_part(each, depth, max_bytes=max_bytes) for each in args]
     if depth and isinstance(error.__cause__, Exception):
-        recorded.cause = _recorded(error.__cause__, depth - 1)
+        recorded.cause = _to_recorded_error(error.__cause__, depth - 1)
     return recorded
 
 
@@ -196,7 +207,9 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
     find that class. Their names are prefixed with a dot.
     """
     for kind in type(error).__mro__:
-        for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
+        if not is_local((kind.__module__, kind.__qualname__)):
+            continue
+        for name in vars(kind):
             with suppress(Exception):  # A property may raise anything.
                 if not name.startswith("_"):
                     yield f".{name}", getattr(error, name)
@@ -208,9 +221,9 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
 def _part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
     if type(value) is Placeholder:
         # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
-        return _part_of(value)
+        return _placeholder_part(value)
     if isinstance(value, Exception) and depth:
-        return RecordedPart(error=_recorded(value, depth - 1))
+        return RecordedPart(error=_to_recorded_error(value, depth - 1))
     with suppress(Mismatch):
         snapshot = snapshots_of(hint).write(value)
         if len(snapshot) <= max_bytes:
@@ -223,7 +236,7 @@ def _part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE
     return RecordedPart()
 
 
-def _part_of(placeholder: Placeholder) -> RecordedPart:
+def _placeholder_part(placeholder: Placeholder) -> RecordedPart:
     part: RecordedPart = object.__getattribute__(placeholder, "_part")
     return part
 
@@ -344,6 +357,7 @@ class _Rebuilder:
                 line["ctx"] = {
                     name: self._value(part, "the ctx of a ValidationError") for name, part in context.items()
                 }
+            # If pydantic's built-in error types do not reproduce the message, the error was a custom one.
             try:
                 is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
             except (KeyError, TypeError, ValueError):

@@ -2,6 +2,15 @@
 
 A job's *history* records the outcome of each of its operations, such as steps and sleeps. A later attempt *replays* the
 job: it runs the function from the top, and gets the recorded outcomes instead of repeating the operations.
+
+Each record is an ``Entry``, with the positions at which its operation began and ended. ``ScopeHistory`` turns the
+entries of one job or step into a sorted list of ``ReplayEvent`` objects, which ``driver.py`` follows. For example, a
+job that gathers the steps A and B, of which B finished first, gives these events:
+
+    AWAIT_BEGIN A, AWAIT_BEGIN B, DELIVER B, DELIVER A
+
+When a job is retried or unblocked, it may take another path from some position on. A marker entry records that range
+of positions, called a *cut*. Results within a cut can still be reused, but their order is no longer enforced.
 """
 
 from __future__ import annotations
@@ -10,7 +19,6 @@ import enum
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import Final, NamedTuple
 
 import msgspec
@@ -84,6 +92,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     outcome: EntryOutcome = EntryOutcome.RESULT
     # This identifies the operation across all attempts of the job. It is a hash of ``digest`` and ``occurrence``.
     name: str = ""
+    # This counts the earlier tries of the operation, which failed or were abandoned.
     tries: int = 0
     # Older versions of zmesh (storage format 4) identify the operation by this name. Results are still stored under
     # this name, so that older workers can find them.
@@ -113,7 +122,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     def is_listed(self) -> bool:
         """Whether ``Job.steps`` lists the entry. It lists started sleeps, and steps and questions with a result."""
         if self.step.kind == OperationKind.SLEEP:
-            return self.outcome <= EntryOutcome.OPEN
+            return self.outcome in (EntryOutcome.RESULT, EntryOutcome.OPEN)
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
 
     @property
@@ -121,7 +130,8 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
         """The entry's store key, relative to the job's data prefix."""
         if self.is_listed:
             return step_key(self.scope, self.alias)
-        return f"{JOB_EVENT}{self.name} {self.tries}{' open' if self.outcome is EntryOutcome.OPEN else ''}"
+        suffix = " open" if self.outcome is EntryOutcome.OPEN else ""
+        return f"{JOB_EVENT}{self.name} {self.tries}{suffix}"
 
     @property
     def of_try(self) -> Try:
@@ -164,12 +174,17 @@ def describe(kind: str, label: str) -> str:
 class Action(enum.IntEnum):
     """What a replay does at a point of the history."""
 
+    # Wait until the job's code starts the operation.
     AWAIT_BEGIN = 0
+    # Wait until the job's code stops awaiting the operation, for example because of a timeout.
     AWAIT_ABANDON = 1
+    # Give the recorded result or error to the job's code.
     DELIVER = 2
+    # Raise ``CancelledError`` in the job's code.
     CANCEL = 3
     # Restart all timers, because the history shows a retry or a ``Job.unblock`` at this point.
     RESTART = 4
+    # Let the job's code see expired timers and finished threads.
     WAKE = 5
 
 
@@ -204,21 +219,42 @@ class ScopeHistory:
         # These are the recorded failures that the replay delivers again, and the operations that have begun.
         self.failures: dict[Try, Entry] = {}
         self.opened: dict[Try, Entry] = {}
+        # These operations must end at their recorded place in ``events``.
         self.ordered: set[Try] = set()
+        # The results are keyed by ``Entry.name``, so all tries of an operation share one result.
         self._results: dict[str, Entry] = {}
-        self._late: set[Try] = set()
+        # The results of these tries arrived after the job had stopped waiting for them.
+        self._late_results: set[Try] = set()
         if entries:
             self._load(sorted(entries, key=lambda entry: entry.ended))
 
     def _load(self, entries: Sequence[Entry]) -> None:
         """Index the entries, which must be sorted by ``ended``, and build the list of events to replay."""
-        self.end = max(entry.ended[0] for entry in entries), max(entry.ended[1] for entry in entries)
+        ends = [entry.ended for entry in entries]
+        self.end = max(turn for turn, _ in ends), max(time_us for _, time_us in ends)
         rewinds = _Cuts(entries, EntryOutcome.REWOUND)
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
         self.is_unblocked = unblocks.after(START) != NEVER
-        kept = []
+
         wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
-        entries = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
+        others = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
+        events = []
+        for entry in self._index(others, rewinds):
+            events += self._plan_entry(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
+
+        abandoned_at = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
+        # Only operations that the code awaits have an alias. Markers and idempotency keys have none.
+        started_at = [entry.began for entry in others if entry.alias]
+        actions = sorted(abandoned_at + started_at)
+        for entry in wakeups:
+            cut = min(rewinds.after(entry.ended), unblocks.after(entry.ended))
+            events += _wakeup_events(entry, actions, cut)
+
+        self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
+
+    def _index(self, entries: Sequence[Entry], rewinds: _Cuts) -> list[Entry]:
+        """Fill ``opened``, ``failures`` and ``_results``. Returns the entries that still matter to a replay."""
+        kept = []
         for entry in entries:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
@@ -236,22 +272,17 @@ class ScopeHistory:
             elif entry.outcome is EntryOutcome.RESULT:
                 self._results[entry.name] = entry
         unfinished = [entry for entry in self.opened.values() if self.find(entry.of_try) is None]
-        events = []
-        for entry in kept + unfinished:
-            events += self._expect(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
-        abandoned = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
-        actions = sorted(abandoned + [entry.began for entry in entries if entry.alias])
-        for entry in wakeups:
-            events += _wakeup_events(entry, actions, min(rewinds.after(entry.ended), unblocks.after(entry.ended)))
-        self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
+        return kept + unfinished
 
-    def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
+    def _plan_entry(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
         """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``.
 
         ``rewound_to`` and ``unblocked_at`` are the positions from which a later retry or ``Job.unblock`` lets the job
         take another path, or ``NEVER``. The order of entries is enforced only before the earlier of the two.
         """
         cut = min(rewound_to, unblocked_at)
+
+        # Retries, unblocks and cancellations concern the whole job or step.
         if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
             return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
         is_by_cancel = entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL
@@ -259,9 +290,10 @@ class ScopeHistory:
             self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
         if entry.outcome is EntryOutcome.CANCELLED:
             return [ReplayEvent(entry.ended, Action.CANCEL, entry)]
+
         # This result arrived after the job had stopped waiting for it. Keep it for the step's next try.
         if entry.outcome is EntryOutcome.RESULT and entry.of_try in self.failures:
-            self._late.add(entry.of_try)
+            self._late_results.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
         # Create no event for an unfinished sleep. A deploy may have changed the duration, and the replay would then
@@ -270,29 +302,35 @@ class ScopeHistory:
             return []
         if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
             self.progress = max(self.progress, entry.began)
-        if entry.began >= cut or (unblocked_at != NEVER and entry.ended >= cut):
+
+        # Within a cut, the job may take another path, so the replay does not expect the operation.
+        is_unblocked_later = unblocked_at != NEVER
+        if entry.began >= cut or (is_unblocked_later and entry.ended >= cut):
             return []
-        if has_effects and entry.outcome is not EntryOutcome.ABANDONED and unblocked_at == NEVER:
+
+        is_abandoned = entry.outcome is EntryOutcome.ABANDONED
+        if has_effects and not is_abandoned and not is_unblocked_later:
             self.required[entry.of_try] = entry
         events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
         if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
             self.ordered.add(entry.of_try)
-            is_abandoned = entry.outcome is EntryOutcome.ABANDONED
-            events.append(ReplayEvent(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
+            action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
+            events.append(ReplayEvent(entry.ended, action, entry))
         return events
 
     def find(self, of_try: Try) -> Entry | None:
         """Return the recorded failure of one try of an operation. Fall back on the operation's result, or None."""
-        return self.failures.get(of_try) or self._results.get(of_try[0])
+        name, _ = of_try
+        return self.failures.get(of_try) or self._results.get(name)
 
     def add_late(self, result: Entry) -> None:
         """Keep a step result that arrived after the job had stopped waiting. A retry of the step can reuse it."""
         self._results[result.name] = result
-        self._late.add(result.of_try)
+        self._late_results.add(result.of_try)
 
     def is_late(self, entry: Entry) -> bool:
         """Whether ``entry`` is a step result that arrived after the job had stopped waiting for the step."""
-        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late
+        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late_results
 
     def consume(self, entry: Entry) -> None:
         """Mark an entry as replayed."""
@@ -317,8 +355,9 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
         cut: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
+    turn, _ = entry.ended
     for group in decode_wakeups(entry.data):
-        position = entry.ended[0], group.time_us
+        position = turn, group.time_us
         if cut == NEVER or bisect_right(actions, position) < bisect_right(actions, cut):
             events.append(ReplayEvent(position, Action.WAKE, entry, group))
     return events
@@ -337,14 +376,18 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
         by_scope.setdefault(entry.scope, []).append(entry)
     results = [entry for entry in entries if entry.outcome is EntryOutcome.RESULT]
     finished = {entry.name for entry in results}
-    settled = {
-        f"{entry.label}/{entry.data.decode()}"[:MAX_LABEL_CHARS]
-        for entry in results
-        if entry.step.kind == OperationKind.SPAWN and entry.scope.partition(" ")[0] in finished
-    }
-    for of_scope in by_scope.values():
-        errors = (entry for entry in ScopeHistory(of_scope).failures.values() if entry.outcome is EntryOutcome.ERROR)
-        settled.update(entry.label for entry in errors if entry.step.kind == OperationKind.CHILD)
+
+    settled = set()
+    for entry in results:
+        # A scope's id is the step's name, followed by the number of its try.
+        enclosing_step, _, _ = entry.scope.partition(" ")
+        if entry.step.kind == OperationKind.SPAWN and enclosing_step in finished:
+            child_id = entry.data.decode()
+            settled.add(f"{entry.label}/{child_id}"[:MAX_LABEL_CHARS])
+    for scope_entries in by_scope.values():
+        for entry in ScopeHistory(scope_entries).failures.values():
+            if entry.outcome is EntryOutcome.ERROR and entry.step.kind == OperationKind.CHILD:
+                settled.add(entry.label)
     return settled
 
 
@@ -358,7 +401,10 @@ class _Cuts:
         cuts = [entry for entry in entries if entry.outcome is outcome]
         self._ends = [cut.ended for cut in cuts]
         # Item i is the earliest start among ``cuts[i:]``. The extra last item is ``NEVER``.
-        self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
+        self._earliest = [NEVER]
+        for cut in reversed(cuts):
+            self._earliest.append(min(self._earliest[-1], cut.began))
+        self._earliest.reverse()
 
     def after(self, position: Position) -> Position:
         """Among the cuts that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""

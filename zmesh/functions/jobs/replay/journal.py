@@ -1,4 +1,16 @@
-"""``JobJournal``: writes a job's history and status to the store in batches, and limits the size of the history."""
+"""``JobJournal``: writes a job's history and status to the store in batches, and limits the size of the history.
+
+An attempt first calls ``load`` with the data of earlier attempts. A new history entry then takes three steps:
+
+1. ``put`` encodes the entry, counts it toward the limits, and returns the write for it.
+2. ``add`` queues a group of writes that must be stored atomically.
+3. ``flush`` commits the queued groups together with the job's status. ``flush_soon`` does so in the background.
+
+All writes go through the attempt's ``Claim``, which rejects them once another worker owns the job.
+
+A job's record names the oldest *storage format* that can represent its history. The journal raises that number only
+when an entry needs it, so that workers with an older zmesh can run as many jobs as possible (see ``legacy.py``).
+"""
 
 from __future__ import annotations
 
@@ -59,14 +71,17 @@ class JobJournal:
 
     def __init__(self, claim: Claim, lifecycle: Lifecycle, prefix: str, refresh_status: Callable[[], None]) -> None:
         """``refresh_status`` is called before each flush, to update the job's status in ``claim.record``."""
+        # All store keys of the job's data begin with this prefix.
         self.prefix = prefix
         self.legacy = LegacyResults()
+        # These two totals cover all attempts. They are limited by ``MAX_STEPS`` and ``MAX_DATA_BYTES``.
         self.steps = 0
         self.data_bytes = 0
         # This maps each of the job's store keys to the step stored there, oldest first. Keys of other data map to None.
         self.keys: dict[str, JobStep | None] = {}
         self._claim = claim
-        # Unlike ``JobRecord.crashes``, this count is not reset by a step that fails.
+        # This counts the worker crashes since the job last recorded a result. Unlike ``JobRecord.crashes``, it is not
+        # reset by a step that fails.
         self.crashes_since_result = claim.record.crashes
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
@@ -77,10 +92,12 @@ class JobJournal:
         # This holds the history entries that may still be replayed. The outer key identifies the job or step that
         # recorded the entry, and the inner key is ``Entry.key``.
         self._entries: dict[str, dict[str, Entry]] = {}
+
+        # These groups of writes wait to be stored, oldest first.
         self._groups: deque[Group] = deque()
         # This counts the groups of writes that have reached the store, and so have left ``_groups``.
-        self._written = 0
-        # The job must not start its next operation until ``_written`` reaches this number (see ``add_barrier``).
+        self._groups_written = 0
+        # The job must not start its next operation until ``_groups_written`` reaches this number (see ``add_barrier``).
         self._barrier = 0
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
@@ -98,22 +115,29 @@ class JobJournal:
             name = stored.key.removeprefix(self.prefix)
             self.keys[stored.key] = None
             self.data_bytes += len(stored.value)
-            if not name.startswith((JOB_STEP, JOB_EVENT)):
+            is_history_entry = name.startswith((JOB_STEP, JOB_EVENT))
+            if not is_history_entry:
                 others[name] = stored.value
                 continue
+
             entry = decode_entry(stored.value)
-            if entry.name:
+            is_legacy = not entry.name
+            if is_legacy:
+                self.legacy.add(name, entry, stored.create_revision)
+            else:
                 self._entries.setdefault(entry.scope, {})[name] = entry
                 # The job's record states which storage format the job needs. Set that field again, because an older
                 # zmesh version may have rewritten the record without it.
                 if needs_format_5(entry):
                     self._claim.require_format_5()
-            else:
-                self.legacy.add(name, entry, stored.create_revision)
+
+            # Only the entries that ``Job.steps`` lists count as steps.
             if entry.is_listed:
                 self.keys[stored.key] = entry.step
                 self._timeline.add(stored.key, entry.step, len(stored.value))
                 self.steps += 1
+
+        # Undo the wrapping that ``put_value`` applies to the argument defaults.
         self._defaults = others.pop(JOB_DEFAULTS, b"")
         if self._defaults.startswith(FORMAT_6_GUARD):
             self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
@@ -163,12 +187,16 @@ class JobJournal:
         key = entry.key
         write = self.put_value(key, encode_entry(entry))
         self.keys[write.key] = entry.step if entry.is_listed else None
+        # Keep the entries of a step's nested operations, because a retry of the step replays them in this attempt.
         if entry.scope:
             self._entries.setdefault(entry.scope, {})[key] = entry
+
         if needs_format_5(entry):
             self._claim.require_format_5()
         if needs_format_6(entry) or needs_chunks(write.value):
             self.require_format_6()
+
+        # An outcome shows that the job makes progress, so earlier crashes no longer count against it.
         if entry.outcome is EntryOutcome.RESULT:
             self.crashes_since_result = 0
         record = self._claim.record
@@ -186,6 +214,11 @@ class JobJournal:
             self.add(self.put_value(JOB_DEFAULTS, self._defaults))
 
     def put_value(self, name: str, value: bytes) -> Put:
+        """Return the write that stores ``value`` among the job's data, and count its size.
+
+        In storage format 6, the argument defaults get the prefix ``FORMAT_6_GUARD``. Workers that are too old to check
+        the format find those defaults invalid, and so decline the job.
+        """
         if name == JOB_DEFAULTS:
             self._defaults = value
             if self._is_format_6:
@@ -203,7 +236,7 @@ class JobJournal:
     def add_barrier(self, *writes: Write) -> None:
         """Queue writes that must reach the store before the job starts its next operation, such as a step."""
         self.add(*writes)
-        self._barrier = self._written + len(self._groups)
+        self._barrier = self._groups_written + len(self._groups)
         self.flush_soon(0.0)
 
     # -- writing -------------------------------------------------------------------------------------------------------
@@ -218,21 +251,24 @@ class JobJournal:
 
         A flush is needed to store writes from ``add_barrier``, or to record that a suspended job is running again.
         """
-        return self._written < self._barrier or self._claim.is_stored_as_suspended
+        return self._groups_written < self._barrier or self._claim.is_stored_as_suspended
 
     async def flush(self) -> None:
         """Store all queued writes and the job's status. Use ``flush_shielded`` if the job may cancel this task."""
-        added = self._written + len(self._groups)
+        target = self._groups_written + len(self._groups)
         async with self._lock:
             self._refresh_status()
-            if self._written >= added:
+            if self._groups_written >= target:
+                # No writes are left for this call, but the status may have changed.
                 await self._claim.write()
-            while self._written < added:
+            while self._groups_written < target:
                 count, writes = self._next_batch()
-                if await self._claim.write(*writes):
+                # If a cancellation of the job comes first, the batch is built again, without the dropped outcomes.
+                is_stored = await self._claim.write(*writes)
+                if is_stored:
                     for _ in range(count):
                         self._groups.popleft()
-                    self._written += count
+                    self._groups_written += count
                     self._timeline.mark_written()
         if not self._claim.is_status_stored:
             self.flush_soon()
@@ -261,7 +297,8 @@ class JobJournal:
 
     def take_batch(self) -> list[Write]:
         """Return the next batch of queued writes, to include in the transaction that ends the attempt."""
-        return self._next_batch()[1]
+        _, writes = self._next_batch()
+        return writes
 
     def _next_batch(self) -> tuple[int, list[Write]]:
         """Return how many items of ``_groups`` fit into the next transaction, and their writes."""
@@ -271,12 +308,17 @@ class JobJournal:
         size = 0
         for group in self._groups:
             for write in group.writes:
-                size += len(write.value) if isinstance(write, Put) else 0
-            if count and (size > BATCH_BYTES or len(writes) + len(group.writes) > BATCH_OPERATIONS):
+                if isinstance(write, Put):
+                    size += len(write.value)
+            is_full = size > BATCH_BYTES or len(writes) + len(group.writes) > BATCH_OPERATIONS
+            # The first group is always taken, however large it is.
+            if is_full and count > 0:
                 break
+
             group.is_dropped = group.is_outcome and self._claim.is_cancelled
-            for write in () if group.is_dropped else group.writes:
-                writes[write.key] = write
+            if not group.is_dropped:
+                for write in group.writes:
+                    writes[write.key] = write
             count += 1
         return count, self._with_timeline(list(writes.values()))
 
@@ -289,8 +331,8 @@ class JobJournal:
             step = self.keys.get(write.key)
             if step is not None and isinstance(write, Put):
                 self._timeline.add(write.key, step, len(write.value))
-        recent = self._timeline.next_write()
-        if recent is None:
+        timeline_write = self._timeline.next_write()
+        if timeline_write is None:
             return writes
-        self.keys[recent.key] = None
-        return [*writes, recent]
+        self.keys[timeline_write.key] = None
+        return [*writes, timeline_write]

@@ -64,9 +64,12 @@ class LegacyResults:
     def add(self, key: str, entry: Entry, revision: int) -> None:
         self.has_any = True
         alias = key.removeprefix(JOB_STEP)
+        # A leading dot marks a nested step. The key does not name the enclosing step, so "." stands in for it.
         scope = "." if alias.startswith(".") else ""
-        # Make the position negative, so that this entry sorts before all entries of storage format 5 or later.
-        position = entry.step.ended_ms - NEVER[0], revision
+        # These formats have no turns, so order the entries by their end times. Make the numbers negative, so that they
+        # sort before all entries of storage format 5 or later.
+        max_turn, _ = NEVER
+        position = entry.step.ended_ms - max_turn, revision
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
         )
@@ -77,7 +80,10 @@ class LegacyResults:
         return self._by_key.get(key)
 
     def consume(self, entry: Entry) -> None:
-        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == OperationKind.STEP:
+        """Mark an entry as replayed."""
+        removed = self._by_key.pop(entry.key, None)
+        is_top_level_step = not entry.scope and entry.step.kind == OperationKind.STEP
+        if removed is not None and is_top_level_step:
             self._titles[entry.step.name] -= 1
 
     def has_step(self, title: str) -> bool:
@@ -101,18 +107,23 @@ class LegacyScope:
         self._results = results
         self._prefix = prefix
         self._stored_keys = stored_keys
-        self._aliases = {entry.name: entry.alias for entry in entries}
-        self._owners = {entry.alias: entry.name for entry in entries}
+        self._alias_by_name = {entry.name: entry.alias for entry in entries}
+        self._name_by_alias = {entry.alias: entry.name for entry in entries}
 
     def find(self, identity: CallIdentity, *, is_shared: bool) -> tuple[str, Entry | None]:
-        """Return the alias for a call that has no entry of format 5 or later, and its older result, if there is one."""
+        """Return the alias for a call that has no entry of format 5 or later, and its older result, if there is one.
+
+        ``is_shared`` says whether another task makes an identical call.
+        """
         name = identity.name.text
         if identity.legacy_name is None:
             return name, None
-        alias = self._aliases.get(name) or identity.legacy_name.text
+        alias = self._alias_by_name.get(name) or identity.legacy_name.text
         key = step_key(self._scope, alias)
         entry = self._results.find(key)
         # If another call already uses the legacy name, store this call's result under its own name.
-        is_taken = entry is None and self._prefix + key in self._stored_keys
-        is_taken = is_taken or (is_shared and self._owners.get(alias, name) != name)
-        return name if is_taken else alias, entry
+        is_key_taken = entry is None and self._prefix + key in self._stored_keys
+        is_alias_taken = is_shared and self._name_by_alias.get(alias, name) != name
+        if is_key_taken or is_alias_taken:
+            return name, entry
+        return alias, entry

@@ -9,6 +9,13 @@ such as a new timestamp. Matching uses these terms:
 - A call has *checksums* of its arguments. The first ``Call.binding`` of them are *binding*: they must agree with the
   recorded ones. For example, the URL of an HTTP request is binding, whereas a prompt in its body may change.
 - A recorded name is *unclaimed* until the replay has assigned it to a call.
+- A call's *spelling* is a hash of the arguments that the caller wrote, without the default values.
+
+For example, two tasks may each call a step with the id "fetch", with different URLs. The calls are namesakes. If the
+tasks run in the other order after a crash, each must still get its own page.
+
+Matching has two stages. ``CallHistory.identify`` names a call at once if the match is certain, as it usually is.
+Otherwise, the call waits without a name, until the ``Driver`` lets ``CallHistory.match`` compare all waiting calls.
 """
 
 from __future__ import annotations
@@ -56,6 +63,17 @@ class _Retry(NamedTuple):
     # This is the number of tasks that had been created when the step failed. It is used to recognize newer tasks.
     tasks: int
 
+    def is_reserved_for(self, identity: CallIdentity, task_number: int) -> bool:
+        """Whether a call, made by the task with this number, is the next try of the failed step."""
+        origin = identity.origin
+        has_binding_arguments = bool(identity.call.binding and origin.arguments)
+        if has_binding_arguments and not agree(self.failed.checksums, identity.checksums):
+            return False
+        if origin.task == self.failed.origin.task:
+            return True
+        # A retry can also come from a new task, as with ``wait_for``, but must then have the same arguments.
+        return task_number > self.tasks and origin.arguments == self.failed.origin.arguments
+
 
 class CallHistory:
     """Gives each call of one job or step its identity, and finds the history entries of an identity."""
@@ -69,16 +87,16 @@ class CallHistory:
         self._legacy = legacy
         self._tasks = tasks
         # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
-        self._digests: dict[bytes, set[bytes]] = {}
+        self._digests_by_spelling: dict[bytes, set[bytes]] = {}
         # These entries went to calls with other timestamps or ids. The keys are their digests and hashes of arguments.
-        self._inexact: dict[tuple[bytes, bytes], Entry] = {}
+        self._inexactly_matched: dict[tuple[bytes, bytes], Entry] = {}
         by_digest: dict[bytes, list[Entry]] = {}
         for entry in sorted(entries, key=lambda entry: (entry.occurrence, entry.tries)):
             if entry.spelling:
-                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
+                self._digests_by_spelling.setdefault(entry.spelling, set()).add(entry.digest)
             if entry.occurrence and self.has_origins:
                 by_digest.setdefault(entry.digest, []).append(entry)
-        self._namesakes = {digest: Namesakes(digest, each, history) for digest, each in by_digest.items()}
+        self._namesakes = {digest: Namesakes(digest, group, history) for digest, group in by_digest.items()}
 
     def _namesakes_of(self, digest: bytes) -> Namesakes:
         if digest not in self._namesakes:
@@ -87,17 +105,22 @@ class CallHistory:
 
     def identify(self, call: Call, task: ScopeTask) -> CallIdentity:
         """Return the identity of a call. It has no name yet if it is unclear which recorded call it repeats."""
+        # The prefix keeps these digests apart from those of the storage formats before 5.
         digest = self.names.digest_of(b"5 " + call.identity)
         spelling = b"" if call.spelling is None else self.names.digest_of(call.spelling)
         # A deploy may have changed a default, and so the digest. The call is then recognized by how it is written.
-        if digest not in self._digests.get(spelling, [digest]):
-            digest = min(self._digests[spelling])
+        recorded_digests = self._digests_by_spelling.get(spelling)
+        if recorded_digests is not None and digest not in recorded_digests:
+            digest = min(recorded_digests)
+
         namesakes = self._namesakes_of(digest)
-        arguments = call.fingerprint and self.names.digest_of(call.fingerprint)
+        arguments = self.names.digest_of(call.fingerprint) if call.fingerprint else b""
         origin = namesakes.next_origin(task.path, arguments) if self.has_origins else CallOrigin()
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
-        identity = CallIdentity(call, Name(digest, "", 0), origin, spelling, legacy_name)
-        return replace(identity, name=namesakes.take(identity, task.number) or identity.name)
+        no_name = Name(digest, text="", tries=0)
+        identity = CallIdentity(call, no_name, origin, spelling, legacy_name)
+        name = namesakes.take(identity, task.number)
+        return replace(identity, name=name or no_name)
 
     def identify_key(self, call: Call, task: ScopeTask, *, is_alone: bool) -> CallIdentity:
         """Return the identity of a request for an idempotency key. Its name is the key."""
@@ -106,7 +129,9 @@ class CallHistory:
         # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless all
         # tasks are idle, choose a brand-new key, because another task may still need its old key.
         name = None if is_alone else namesakes.take(identity, task.number)
-        name = name or namesakes.take_new(identity if is_alone or self._tasks.is_idle else None)
+        if name is None:
+            may_reuse = is_alone or self._tasks.is_idle
+            name = namesakes.take_new(claimant=identity if may_reuse else None)
         return replace(identity, name=name)
 
     def is_shared(self, identity: CallIdentity) -> bool:
@@ -152,8 +177,8 @@ class CallHistory:
         if len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):
             return None
         if entry is not None:
-            self._inexact[entry.digest, entry.origin.arguments] = entry
-        own = self._inexact.get((identity.name.digest, arguments))
+            self._inexactly_matched[entry.digest, entry.origin.arguments] = entry
+        own = self._inexactly_matched.get((identity.name.digest, arguments))
         return None if own is None else replace(own, checksums=EXACT + own.checksums)
 
     def match(self, unnamed: Sequence[CallIdentity], entry: Entry | None) -> tuple[CallIdentity, Name] | None:
@@ -164,24 +189,35 @@ class CallHistory:
         for digest in dict.fromkeys(identity.name.digest for identity in unnamed):
             if entry is not None and entry.digest != digest:
                 continue
-            namesakes = self._namesakes[digest]
             waiting = [identity for identity in unnamed if identity.name.digest == digest]
-            unclaimed = namesakes.unclaimed()
-            recorded_arguments = {origin.arguments for origin in unclaimed.values()}
-            # A retried job may call a step with new arguments on purpose. Such a call must not get a result that was
-            # recorded for other arguments.
-            may_differ = entry is not None or not namesakes.is_stable or bool(self._history.required)
-            for name, recorded in unclaimed.items():
-                if entry is not None and name.text != entry.name:
-                    continue
-                calls: dict[Likeness, list[CallIdentity]] = {likeness: [] for likeness in Likeness}
-                for identity in waiting:
-                    arguments = identity.origin.arguments
-                    if arguments == recorded.arguments or (may_differ and arguments not in recorded_arguments):
-                        calls[namesakes.compare(name, identity)].append(identity)
-                best = self._best_match(recorded.task, calls)
-                if best is not None:
-                    return best, namesakes.claim(name, best)
+            found = self._match_namesakes(self._namesakes[digest], waiting, entry)
+            if found is not None:
+                return found
+        return None
+
+    def _match_namesakes(
+        self, namesakes: Namesakes, waiting: list[CallIdentity], entry: Entry | None
+    ) -> tuple[CallIdentity, Name] | None:
+        """Do the work of ``match`` for the waiting calls that have one digest."""
+        unclaimed = namesakes.unclaimed()
+        recorded_arguments = {origin.arguments for origin in unclaimed.values()}
+        # A retried job may call a step with new arguments on purpose. Such a call must not get a result that was
+        # recorded for other arguments.
+        is_match_expected = entry is not None or bool(self._history.required)
+        may_differ = is_match_expected or not namesakes.is_stable
+
+        for name, recorded in unclaimed.items():
+            if entry is not None and name.text != entry.name:
+                continue
+            calls: dict[Likeness, list[CallIdentity]] = {likeness: [] for likeness in Likeness}
+            for identity in waiting:
+                arguments = identity.origin.arguments
+                has_new_arguments = arguments not in recorded_arguments
+                if arguments == recorded.arguments or (may_differ and has_new_arguments):
+                    calls[namesakes.compare(name, identity)].append(identity)
+            best = self._best_match(recorded.task, calls)
+            if best is not None:
+                return best, namesakes.claim(name, best)
         return None
 
     def _best_match(self, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> CallIdentity | None:
@@ -190,20 +226,36 @@ class CallHistory:
         The most similar arguments win, even if another task has them, because tasks that share a queue may take
         different items in each attempt. Then the same task wins, and then the same position in the task tree.
         """
+        candidates = self._most_similar(task, calls)
+        position = task[-POSITION_BYTES:]
+        same_task = _made_by(task, candidates)
+        same_position = [call for call in candidates if call.origin.task[-POSITION_BYTES:] == position]
+        best = same_task or same_position or candidates
+        is_unambiguous = len({call.origin.task for call in best}) == 1
+        return best[0] if is_unambiguous else None
+
+    def _most_similar(self, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> list[CallIdentity]:
+        """Of the calls that may repeat a recorded call of ``task``, return those with the most similar arguments."""
+        # The owner is the task that made the recorded call. While it is busy, it may still repeat the call itself.
         owner = self._tasks.running.get(task)
-        own = {likeness: [each for each in calls[likeness] if each.origin.task == task] for likeness in calls}
-        is_owner_waiting = any(own.values())
-        # The task that made the recorded call may still repeat it. Choose no match while that task is busy.
+        is_owner_waiting = any(_made_by(task, group) for group in calls.values())
         if owner is not None and not owner.is_idle and not is_owner_waiting:
-            return None
-        # Identical arguments match from any task. Similar arguments match only if the recorded task is among the
-        # candidates, or does not exist in this attempt. Changed arguments must come from that task, if it exists.
+            return []
+
+        # Identical arguments match from any task.
+        if calls[Likeness.SAME]:
+            return calls[Likeness.SAME]
+        # Other arguments do too if the owner does not exist in this attempt, or is the main task, whose id is empty.
         has_owner = bool(task) and (owner is not None or task in self._tasks.ended)
-        alike = calls[Likeness.ALIKE] if is_owner_waiting or not has_owner else []
-        best = calls[Likeness.SAME] or alike or (own if has_owner else calls)[Likeness.CHANGED]
-        same_position = [each for each in best if each.origin.task[-POSITION_BYTES:] == task[-POSITION_BYTES:]]
-        best = [each for each in best if each.origin.task == task] or same_position or best
-        return best[0] if len({each.origin.task for each in best}) == 1 else None
+        if not has_owner:
+            return calls[Likeness.ALIKE] or calls[Likeness.CHANGED]
+        if is_owner_waiting and calls[Likeness.ALIKE]:
+            return calls[Likeness.ALIKE]
+        return _made_by(task, calls[Likeness.CHANGED])
+
+
+def _made_by(task: bytes, calls: list[CallIdentity]) -> list[CallIdentity]:
+    return [call for call in calls if call.origin.task == task]
 
 
 class Namesakes:
@@ -221,7 +273,8 @@ class Namesakes:
         self.is_stable = False
         # This says how the last replayed call differed from the history, if it came from the recorded task. The next
         # one probably differs in the same way, for example by a timestamp.
-        self._usual = Likeness.SAME
+        self._last_likeness = Likeness.SAME
+        # ``take_new`` numbers the names. This is the last number that it has used.
         self._occurrence = 0
         self._retries: list[_Retry] = []
         self._recorded: dict[Name, _Recorded] = {}
@@ -229,7 +282,8 @@ class Namesakes:
         self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
-        # A job keeps an instance for each step. Unlike sets, these dicts cost the garbage collector nothing.
+        # These two dicts serve as sets of the checksums and of the task ids in the history. A job keeps an instance of
+        # this class for each step, and unlike sets, such dicts cost the garbage collector nothing.
         self._checksums: dict[tuple[int, ...], None] = {}
         self._recorded_tasks: dict[bytes, None] = {}
         for entry in entries:
@@ -265,15 +319,22 @@ class Namesakes:
         origin, recorded, spelling = self._recorded[name]
         checksums = identity.checksums
         binding = identity.call.binding
-        is_same = origin.arguments == identity.origin.arguments
-        if is_same and (not (binding and recorded) or recorded[:1] == EXACT or agree(recorded, checksums)):
-            return Likeness.SAME
-        # zmesh 0.6 has recorded no checksums.
+        needs_exact_match = recorded[:1] == EXACT
+
+        if origin.arguments == identity.origin.arguments:
+            must_agree = bool(binding and recorded) and not needs_exact_match
+            if not must_agree or agree(recorded, checksums):
+                return Likeness.SAME
+        # An entry from zmesh 0.6 has no checksums to compare.
         if not recorded:
             return Likeness.CHANGED
-        is_spelled_alike = binding and spelling and spelling == identity.spelling and recorded[:1] != EXACT
-        if is_spelled_alike or agree(recorded, checksums):
+
+        has_same_spelling = bool(spelling) and spelling == identity.spelling
+        if binding and has_same_spelling and not needs_exact_match:
             return Likeness.ALIKE
+        if agree(recorded, checksums):
+            return Likeness.ALIKE
+
         may_change = origin.task == identity.origin.task and agree(recorded[:binding], checksums[:binding])
         if binding:
             # A prompt may have changed, but not into the prompt of another recorded call.
@@ -283,7 +344,7 @@ class Namesakes:
             may_change = may_change or len(self._recorded_tasks) == len(self._calls) == 1
         return Likeness.CHANGED if may_change else Likeness.OTHER
 
-    def _fits(self, name: Name, identity: CallIdentity) -> bool:
+    def _may_match(self, name: Name, identity: CallIdentity) -> bool:
         return self.compare(name, identity) is not Likeness.OTHER
 
     def take(self, identity: CallIdentity, task_number: int) -> Name | None:
@@ -294,39 +355,42 @@ class Namesakes:
         origin = identity.origin
         self._all_tasks[origin.task] = None
         self.is_shared = len(self._all_tasks) > 1
+
+        # In an ordinary replay, the history has a call with the same task and ordinal.
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
-        if recorded is not None and recorded in own and self._fits(recorded, identity):
+        if recorded is not None and recorded in own and self._may_match(recorded, identity):
             return self._claim_if_certain(recorded, identity)
+
         for retry in self._retries:
-            # Check whether this call retries a failed step. A retry usually comes from the same task. It can also come
-            # from a new task, as with ``wait_for``, but must then have the same arguments.
-            failed = retry.failed
-            is_next_task = task_number > retry.tasks and origin.arguments == failed.origin.arguments
-            is_bound = identity.call.binding and origin.arguments
-            is_other_call = is_bound and not agree(failed.checksums, identity.checksums)
-            if (origin.task == failed.origin.task or is_next_task) and not is_other_call:
+            if retry.is_reserved_for(identity, task_number):
                 self._retries.remove(retry)
                 return retry.name
+
         # There is no exact match, so try this task's oldest recorded call that has not been replayed. It can be the
         # same call with another ``ordinal``, because a retried job does not repeat the calls that failed.
         #
         # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
         # call was interrupted, so it must run again.
-        oldest = next((name for name in own if self._fits(name, identity)), None) if own else None
-        if oldest is not None and (recorded is not None or self._recorded[oldest].origin.ordinal < origin.ordinal):
-            return self._claim_if_certain(oldest, identity)
+        for oldest in own:
+            if self._may_match(oldest, identity):
+                was_interrupted = recorded is None and self._recorded[oldest].origin.ordinal >= origin.ordinal
+                if was_interrupted:
+                    break
+                return self._claim_if_certain(oldest, identity)
+
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, identity: CallIdentity) -> Name | None:
         """Assign the recorded ``name`` to a call. Returns None if the name may belong to another call."""
         origin = identity.origin
         likeness = self.compare(name, identity)
-        is_certain = likeness is Likeness.SAME or not (origin.task or self.is_shared)
-        if likeness <= self._usual and not (is_certain or self.is_stable):
+        has_only_main_task = not origin.task and not self.is_shared
+        is_certain = likeness is Likeness.SAME or has_only_main_task
+        if likeness <= self._last_likeness and not (is_certain or self.is_stable):
             # The arguments seem to change with each attempt. Accept them unless they match another recorded call,
             # because returning None leaves the match to ``Driver``, which may first wait for several seconds.
-            is_certain = all(each.origin.arguments != origin.arguments for each in self._recorded.values())
+            is_certain = all(call.origin.arguments != origin.arguments for call in self._recorded.values())
         return self.claim(name, identity) if is_certain else None
 
     def take_new(self, claimant: CallIdentity | None = None) -> Name:
@@ -341,10 +405,11 @@ class Namesakes:
                 return name
 
     def claim(self, name: Name, identity: CallIdentity) -> Name:
+        """Assign the recorded ``name`` to a call, and remember how much their arguments differ. Returns ``name``."""
         recorded = self._recorded[name].origin
         likeness = self.compare(name, identity)
         self.is_stable = self.is_stable or likeness is Likeness.SAME
-        self._usual = likeness if recorded.task == identity.origin.task else Likeness.SAME
+        self._last_likeness = likeness if recorded.task == identity.origin.task else Likeness.SAME
         self._unclaimed[recorded.task].remove(name)
         if not self._unclaimed[recorded.task]:
             del self._unclaimed[recorded.task]
@@ -364,7 +429,7 @@ class Namesakes:
             self._unclaimed.setdefault(recorded.origin.task, deque()).appendleft(next_try)
 
     def may_repeat(self, identity: CallIdentity) -> bool:
-        return any(self._fits(name, identity) for own in self._unclaimed.values() for name in own)
+        return any(self._may_match(name, identity) for own in self._unclaimed.values() for name in own)
 
     def unclaimed(self) -> dict[Name, CallOrigin]:
         names = sorted((name for own in self._unclaimed.values() for name in own), key=lambda name: name.occurrence)

@@ -27,14 +27,17 @@ class Name(Struct, frozen=True, gc=False):
 
     # This hashes what identifies the operation, such as a step's function and arguments.
     digest: bytes
+    # The name itself is a hash of ``digest`` and ``occurrence``, in hexadecimal digits.
     text: str
     # This counts the earlier tries of the operation. Each of them failed or was abandoned, as after a timeout.
     tries: int
+    # This tells calls with the same digest apart: the first has 1, the second 2, and so on.
     occurrence: int = 0
 
 
 def name_of(digest: bytes, occurrence: int) -> Name:
-    return Name(digest, hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest(), 0, occurrence)
+    text = hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest()
+    return Name(digest, text, tries=0, occurrence=occurrence)
 
 
 class CallOrigin(Struct, array_like=True, frozen=True, gc=False):
@@ -51,6 +54,7 @@ class CallOrigin(Struct, array_like=True, frozen=True, gc=False):
 class Call(Struct, frozen=True):
     """Describes an operation as the job's code has called it."""
 
+    # This encodes what identifies the operation, such as a step's function and arguments, or the step's id.
     identity: bytes
     # Workers of the formats 3 and 4 identify the operation by these bytes instead.
     legacy_identity: bytes | None = None
@@ -59,7 +63,7 @@ class Call(Struct, frozen=True):
     spelling: bytes | None = None
     # This encodes the arguments of a step that has an id. It distinguishes calls that use the same id.
     fingerprint: bytes = b""
-    # See ``Step.checksums`` and ``Step.binding``.
+    # These are checksums of the arguments. In a replay, the first ``binding`` of them must agree with the history.
     checksums: Mapping[str, int] = {}
     binding: int = 0
 
@@ -102,7 +106,7 @@ class Names:
     __slots__ = ("_key", "_occurrences", "_unused")
 
     def __init__(self, key: str) -> None:
-        self._key = key.encode()[-64:]
+        self._key = key.encode()[-hashlib.blake2b.MAX_KEY_SIZE :]
         # Both dicts are keyed by ``digest_of(identity)``. ``_occurrences`` counts the names given out. ``_unused``
         # holds the names of failed steps, which their retries will reuse.
         self._occurrences: dict[bytes, int] = {}

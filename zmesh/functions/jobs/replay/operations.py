@@ -1,6 +1,10 @@
 """The operations of a job: running a step, sleeping, asking for input, spawning a job, and awaiting a job.
 
 Each operation has ``perform``, which does the work, and ``restore``, which decodes a recorded result during a replay.
+``Scope`` (``scope.py``) decides which of the two to call, and stores the outcome.
+
+A long operation also saves its progress, such as a deadline or a retry count, with ``Scope.note_open``. If the worker
+dies, the next attempt finds that entry in the operation's attribute ``opened``, and continues from there.
 """
 
 from __future__ import annotations
@@ -49,6 +53,8 @@ MAX_QUESTION_BYTES: Final = 64 * KIB
 MAX_SCHEMA_BYTES: Final = 351 * KIB
 # A parent job's history stores a child's result only up to this size. A replay fetches larger results from the child.
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
+# Once the history has this size, it stores no more results of children.
+MAX_HISTORY_BYTES_FOR_CHILDREN: Final = MAX_DATA_BYTES // 16
 NO_CONTENTS: Final = ContentsCheckpoint(())
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -185,6 +191,7 @@ class StepOperation(Work):
         return self.step.read(data)
 
     async def _call_until_it_returns(self, scope: Scope) -> Any:
+        """Call the step, and retry it after errors. An outage of the Raft store does not use up any retries."""
         attempt = scope.attempt
         policy = self.step.retry_policy
         failures = 0
@@ -210,8 +217,11 @@ class StepOperation(Work):
                         async with attempt.slot.waiting():
                             await outage.wait(error)
                         continue
-                    if failures >= policy.retries or isinstance(error, (Unstorable, *attempt.context.server.raises)):
+
+                    final_errors = (Unstorable, *attempt.context.server.raises)
+                    if failures >= policy.retries or isinstance(error, final_errors):
                         raise
+
                     # Undo this try's changes to the arguments. Otherwise, the next try would call its nested steps with
                     # different values, and would not find their recorded results.
                     if attempt.journal.entries_of(self.scope_id):
@@ -230,6 +240,7 @@ class StepOperation(Work):
         _amend_progress(attempt, self, (failures, retry_at_ms))
 
     async def _call(self, scope: Scope) -> Any:
+        """Call the step once, in a scope of its own for its nested operations."""
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
         is_traced = attempt.runtime.tracing.is_on
@@ -237,7 +248,10 @@ class StepOperation(Work):
             with inner:
                 returned = await (self._call_in_span(attempt) if is_traced else self._invocation.perform(self.step))
         except (Exception, asyncio.CancelledError) as error:
-            if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):
+            if attempt.lifecycle.is_over:
+                raise
+            is_retry_safe = inner.rewind(error)
+            if not is_retry_safe and isinstance(error, Exception):
                 raise Unstorable from error
             raise
         finally:
@@ -471,8 +485,9 @@ class ChildOperation(Work):
         async with attempt.slot.waiting():
             with thread_waiting(scope):
                 result = await self._fetch(self._timeout_s)
-        is_kept = len(result) <= MAX_CHILD_RESULT_BYTES and attempt.journal.data_bytes < MAX_DATA_BYTES // 16
-        return result if is_kept else b"", result
+        is_kept = len(result) <= MAX_CHILD_RESULT_BYTES and attempt.journal.data_bytes < MAX_HISTORY_BYTES_FOR_CHILDREN
+        recorded = result if is_kept else b""
+        return recorded, result
 
     async def restore(self, data: bytes) -> bytes:
         return data or await self._fetch(None)

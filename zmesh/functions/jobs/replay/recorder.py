@@ -79,7 +79,15 @@ class JobOperation:
 
 
 class Recorder:
-    """Tracks the position of a job or step in its history, and creates its new history entries."""
+    """Tracks the position of a job or step in its history, and creates its new history entries.
+
+    Each ``note_*`` method handles one kind of event, such as an operation that begins or is abandoned. The entries are
+    queued in the attempt's ``JobJournal``, which stores them. A *barrier* there is a write that must reach the store
+    before the job starts its next operation.
+
+    The recorder of a step has that ``step``, and the recorder of the enclosing scope as its ``parent``. The job's own
+    recorder has neither, and its ``id`` is empty.
+    """
 
     def __init__(
         self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None, tasks: TaskTree
@@ -97,12 +105,12 @@ class Recorder:
         self._parent = parent
         self._step = step
         # This is the number of the last turn in the history. During a replay, it can exceed ``turn``.
-        self._last_turn = self.history.end[0]
+        self._last_turn, _ = self.history.end
         # These are the failures that the job's code has received so far.
         self._failures: list[tuple[Position, EntryOutcome]] = []
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
-            rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)
+            rewind = self._marker_entry(EntryOutcome.REWOUND, self.history.cancelled_at)
             self.history = ScopeHistory([*entries, rewind])
             self._journal.add(self._journal.put(rewind))
         legacy = LegacyScope(self.id, entries, self._journal.legacy, self._journal.prefix, self._journal.keys)
@@ -130,6 +138,7 @@ class Recorder:
         return self._last_turn
 
     def entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
+        """Create the entry for an operation's outcome, and raise the job's storage format if the entry needs that."""
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
         ended_ms = operation.ended_ms or runtime.wall_ms()
@@ -160,16 +169,18 @@ class Recorder:
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
         )
 
-    def _mark(self, outcome: EntryOutcome, began: Position) -> Entry:
+    def _marker_entry(self, outcome: EntryOutcome, began: Position) -> Entry:
         """Create a history entry for an event of the whole job or step, such as a cancellation."""
-        ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
+        _, history_end_us = self.history.end
+        ended = self.next_turn(), max(history_end_us, self.clock.now()) + 1
         runtime = self._attempt.runtime
         step = JobStep("", OperationKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
         name = f"{self.id or 'job'} turn {self._last_turn}"
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 
     def put(self, entry: Entry) -> Write:
-        self._announce()
+        """Queue the entries that must precede ``entry``, and return its write, for the caller to queue."""
+        self._record_step_start()
         self.note_wakeups()
         self.has_entries = True
         return self._journal.put(entry)
@@ -183,21 +194,25 @@ class Recorder:
         ended = self.position()
         runtime = self._attempt.runtime
         step = JobStep("", OperationKind.WAKEUPS.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
-        name = f"{self.id or 'job'} wakeups {ended[1]}"
-        self._journal.add_barrier(
-            self.put(Entry(step, log.encode(), EntryOutcome.OPEN, name, scope=self.id, ended=ended))
-        )
+        _, ended_us = ended
+        name = f"{self.id or 'job'} wakeups {ended_us}"
+        entry = Entry(step, log.encode(), EntryOutcome.OPEN, name, scope=self.id, ended=ended)
+        self._journal.add_barrier(self.put(entry))
         return True
 
     def announce_soon(self) -> None:
-        # If this scope belongs to a step, store the step's name in the job's history now. Idempotency keys are derived
-        # from that name, so later attempts must reuse it even if the job's code has changed.
-        if self._announce():
+        """If this scope belongs to a step, store the step's name in the job's history without delay.
+
+        Idempotency keys are derived from that name, so later attempts must reuse it even if the job's code has changed.
+        """
+        if self._record_step_start():
             self._journal.flush_soon(0.0)
 
-    def _announce(self) -> bool:
+    def _record_step_start(self) -> bool:
         """Record this step's start, at most once, in the enclosing job or step. Returns whether an entry was added."""
-        if self._parent is None or self._step is None or self._step.opened is not None or self.clock.is_closed:
+        if self._parent is None or self._step is None:
+            return False
+        if self._step.opened is not None or self.clock.is_closed:
             return False
         self._parent.note_open(self._step, b"")
         return True
@@ -216,7 +231,8 @@ class Recorder:
         For example, a job may run a step only because a timeout expired. A replay must take the same branch, because
         the step may already have had side effects.
         """
-        is_raced = self.note_wakeups() or self.calls.is_shared(operation.identity)
+        had_wakeups = self.note_wakeups()
+        is_raced = had_wakeups or self.calls.is_shared(operation.identity)
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
             self.note_open(operation, b"")
             self._journal.add_barrier()
@@ -229,13 +245,14 @@ class Recorder:
             operation.is_counted = True
 
     def discard(self, operation: JobOperation) -> None:
-        """Supersede the output of an operation that has no result, and stop counting the operation."""
+        """Handle an operation without a result: mark what it has emitted as superseded, and undo ``count``."""
         self._attempt.output.supersede_step(operation.scope_id)
         if operation.is_counted and not (operation.opened and operation.opened.is_listed):
             self._journal.steps -= 1
             operation.is_counted = False
 
     def note_abandoned(self, operation: JobOperation, position: Position) -> None:
+        """Record that the job's code has stopped waiting for an operation, for example after a timeout."""
         if operation.entry is not None and operation.entry.outcome is EntryOutcome.RESULT:
             self.history.add_late(operation.entry)
         else:
@@ -252,9 +269,10 @@ class Recorder:
         ``position()`` advances to the new entry.
         """
         self.note_wakeups()
-        mark = self._mark(outcome, began)
+        mark = self._marker_entry(outcome, began)
         self.turn = self._last_turn
-        self.clock.move_to(mark.ended[1])
+        _, ended_us = mark.ended
+        self.clock.move_to(ended_us)
         self._journal.add_barrier(self.put(mark))
 
     def note_failure(
@@ -281,12 +299,14 @@ class Recorder:
         could not be stored.
         """
         # An HTTP client raises an exception of its own for a failed response, so ``step_transport`` marks the request.
-        chain = [each for cause in causes_of(error) for each in (cause, *map(vars(cause).get, ("request", "_request")))]
-        causes = [getattr_static(each, SEEN_AT, {}).get(self.id, NEVER) for each in chain]
+        carriers: list[object] = []
+        for cause in causes_of(error):
+            carriers += [cause, vars(cause).get("request"), vars(cause).get("_request")]
+        causes = [getattr_static(carrier, SEEN_AT, {}).get(self.id, NEVER) for carrier in carriers]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
         # Discard the timer and thread events that have not been saved yet. A retry would not replay them.
         self.clock.log = None
         if self.has_entries:
-            self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
+            self._journal.add(self.put(self._marker_entry(EntryOutcome.REWOUND, point)))
         return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)

@@ -78,6 +78,7 @@ class Scope:
         # Any of the job's threads may ask for a key, and so be the first to need the scope's history.
         self._lock: threading.RLock = threading.RLock() if parent is None else parent._lock
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
+        # The scope of the job's function has an empty id.
         self.id = "" if step is None else step.scope_id
         self._clock = ScopeClock(self._lifecycle.loop)
         self._tasks = TaskTree(self._clock, self.id or attempt.claim.record.uid)
@@ -223,6 +224,8 @@ class Scope:
             if operation.arguments or self.objects.abandoned:
                 operation.changes = self._watch_arguments(operation)
             operation.began = self._recorder.position()
+
+            # A replayed operation gets its ``entry`` from the history. If it has none afterwards, it must run.
             is_new = entry is None and operation.opened is None and not self._driver.must_hold(operation)
             value: Any = None if is_new else await self._replay(operation, entry)
             if operation.entry is None:
@@ -238,9 +241,11 @@ class Scope:
                 operation.changes.watch.close()
             task.awaited_operations -= 1
             self._driver.end(operation)
+
         entry = operation.entry
         if entry is None or entry.outcome is EntryOutcome.RESULT:
             return value
+        # The operation has failed, so ``value`` is its exception.
         self._recorder.note_failure(operation, value, entry.ended, entry.outcome)
         try:
             raise value
@@ -251,8 +256,14 @@ class Scope:
     def _watch_arguments(self, operation: Work) -> StepChanges:
         has_id = operation.step is not None and operation.step.id is not None
         is_limited = operation.step is not None and operation.step.has_chosen_id
-        described = operation.scope_id, operation.label, operation.arguments
-        watch = ArgumentWatch(self.objects, *described, may_have_clients=has_id, is_limited=is_limited)
+        watch = ArgumentWatch(
+            self.objects,
+            operation.scope_id,
+            operation.label,
+            operation.arguments,
+            may_have_clients=has_id,
+            is_limited=is_limited,
+        )
         return StepChanges(self.attempt, watch)
 
     @asynccontextmanager
@@ -277,6 +288,7 @@ class Scope:
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
         operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+
         # An earlier try finished after the job had stopped waiting. Treat the operation as new, but let it reuse that
         # result if the arguments are the same, and the earlier try did not modify them.
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
@@ -284,6 +296,8 @@ class Scope:
             if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:
                 operation.late_result = entry.data
             return None
+
+        # An approximate match may have given this call's recorded outcome to an earlier call.
         misdelivered = self._calls.find_misdelivered(operation.identity, entry) if operation.call.binding else None
         if misdelivered is not None:
             # Store the mark first, so that the next attempt does not give the entry to the wrong call again.
@@ -295,6 +309,8 @@ class Scope:
                 "than before: record the model's replies, or unblock the job to give each call its own outcome"
             )
             raise asyncio.CancelledError
+
+        # Older versions store a sleep's result as soon as it begins. Such a sleep must continue until its end.
         if entry is not None and is_running_sleep(entry, self.attempt.runtime.wall_ms()):
             operation.opened = entry
             return None
@@ -344,6 +360,7 @@ class Scope:
         if operation.opened is not None:
             operation.began_ms = operation.opened.step.began_ms
             operation.is_counted = operation.opened.is_listed
+
         self._driver.running += 1
         try:
             if self._slot.is_draining and not self.id:
@@ -361,6 +378,8 @@ class Scope:
             self._driver.running -= 1
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
+
+        # Hand the outcome to the driver, which records it and then resumes this operation.
         if changes is not None:
             changes.finish(len(data))
         operation.entry = self._recorder.entry(operation, outcome, data)
@@ -415,7 +434,8 @@ class Scope:
         entry = operation.entry
         changes = operation.changes
         position = self._recorder.position()
-        if self._driver.forget(operation):
+        was_replayed = self._driver.forget(operation)
+        if was_replayed:
             if entry is not None and entry.outcome is EntryOutcome.ABANDONED:
                 self._driver.consume(entry)
                 position = entry.ended
@@ -423,6 +443,7 @@ class Scope:
                     changes.restore(entry)
         elif operation.has_started:
             self._recorder.note_abandoned(operation, position)
+        # A synchronous step cannot be interrupted, so its thread may still change the arguments.
         if changes is not None and operation.step is not None and operation.step.is_plain:
             changes.watch.keep_watching()
         self._recorder.note_failure(operation, error, position, EntryOutcome.ABANDONED)

@@ -93,6 +93,7 @@ class ClaimRequest:
             txn = Txn((unchanged(self._open_key, self.revision),), (Delete(self._open_key),))
             await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
             return None
+
         record = await self._claimed_record()
         if self._concurrency_key:
             record = replace(record, concurrency_key=self._concurrency_key)
@@ -105,10 +106,13 @@ class ClaimRequest:
             # The worker's lease has expired, so the hold on the concurrency key cannot be written.
             self.is_held_elsewhere = True
             return None
+
         if done.succeeded:
             self.revision = done.revision
+            # The read of the job's data comes right after ``_attempt_writes`` in the transaction.
             self._data = page_at(done, len(self._attempt_writes))
             return record
+
         stored = item_at(done, 0)
         if stored is not None and stored.value == open_write.value:
             # An earlier try has succeeded, but its reply was lost.
@@ -119,7 +123,9 @@ class ClaimRequest:
         return None
 
     async def _transact(self, writes: Sequence[Put]) -> TxnDone:
+        """Commit the claim. If a condition fails, the transaction reads the job's open key instead."""
         conditions = [unchanged(self._open_key, self.revision), *self._limits.compares]
+        # Another worker's job may be taken only if that worker is no longer registered.
         if self._queued.worker not in ("", self._worker):
             conditions.append(absent(self._keys.worker + self._queued.worker))
         operations: list[Operation] = [*self._attempt_writes, Range(self._keys.data(self._queued)), *writes]
@@ -140,6 +146,8 @@ class ClaimRequest:
         record = self._queued
         if record.state is JobState.CANCELLED:
             return replace(record, worker=self._worker, starts=record.starts + 1, crashes=record.crashes + 1)
+
+        # A job that still names a worker has lost it. That counts as a crash, unless the job was only waiting.
         if record.worker:
             status = await retry_until_available(self._strong.value, self._keys.status + self._job_id, STORE_TIMEOUT_S)
             stored = None if status is None else read_record(status.value)
@@ -150,6 +158,7 @@ class ClaimRequest:
                 await self._isolate_poison_candidate()
         if record.starts:
             self._attempt_writes = await self._store.interrupted_attempt_writes(record)
+
         now_ms = self._store.runtime.wall_ms()
         # Forget which workers have declined the job, if it has made progress since then.
         declined_by = record.declined_by if record.is_declined else ()
@@ -175,7 +184,8 @@ class ClaimRequest:
 
     async def _isolate_poison_candidate(self) -> None:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
-        self._store.explain_wait(self._job_id, WAITS_AS_SUSPECT, asyncio.current_task() or self._loop.create_future())
+        job_task = asyncio.current_task() or self._loop.create_future()
+        self._store.explain_wait(self._job_id, WAITS_AS_SUSPECT, until=job_task)
         # A job that need not wait keeps its slot, which a job with a lower priority would otherwise take.
         # The callback runs only if ``acquire`` suspends, which it can do even while ``locked()`` is false.
         on_wait = self._loop.call_soon(self._release_slot)
@@ -207,7 +217,8 @@ class ClaimRequest:
     async def holds_limits(self) -> bool:
         """Whether the worker still has the lease that it claimed with. If not, other jobs may be using its limits."""
         allowed_s = SLOW_CLAIM_S
-        while self._limits.then and self._loop.time() - self._confirmed_at > allowed_s:
+        has_limits = bool(self._limits.then)
+        while has_limits and self._loop.time() - self._confirmed_at > allowed_s:
             self._confirmed_at = self._loop.time()
             own = await retry_until_available(self._strong.value, self._keys.worker + self._worker, STORE_TIMEOUT_S)
             if own is None or own.lease != self._lease:

@@ -41,7 +41,7 @@ class Hang(NamedTuple):
 async def evict_jobs(strong: StrongStore, hang: Hang) -> None:
     """Fail the attempt of the job that has caused the hang, and requeue the innocent jobs."""
     functions, _ = await strong.items(DIRECTORY, STORE_TIMEOUT_S)
-    evictions = (_evict_function(strong, JobKeys(each.key.removeprefix(DIRECTORY)), hang) for each in functions)
+    evictions = (_evict_function(strong, JobKeys(entry.key.removeprefix(DIRECTORY)), hang) for entry in functions)
     await asyncio.gather(*evictions, return_exceptions=True)  # The policy may hide other functions from this node.
 
 
@@ -50,7 +50,11 @@ async def _evict_function(strong: StrongStore, keys: JobKeys, hang: Hang) -> Non
     if workers:
         names = {worker.key.removeprefix(keys.worker) for worker in workers}
         entries, _ = await strong.items(keys.open, STORE_TIMEOUT_S)
-        claimed = [entry for entry in entries if (record := read_record(entry.value)) and record.worker in names]
+        claimed = []
+        for entry in entries:
+            record = read_record(entry.value)
+            if record is not None and record.worker in names:
+                claimed.append(entry)
         await asyncio.gather(*(_evict_job(strong, keys, entry, hang) for entry in claimed))
 
 
@@ -70,17 +74,22 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     """
     attempt = replace(latest_attempt(record), outcome="moved", ended_ms=hang.at_ms)
     record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
+
+    # Only suspects have a retry policy here.
     policy = hang.suspects.get(record.uid)
-    if policy is None and (hang.suspects or record.starts < MAX_FREE_STARTS):
+    is_innocent = policy is None if hang.suspects else record.starts < MAX_FREE_STARTS
+    if is_innocent:
         record = replace(record, state=record.unclaimed_state)
         return *keys.open_writes(job_id, record), put_attempt(keys.data(record), attempt)
     if policy is None or not hang.is_certain:
         return ()
+
     error = {"error_type": "WorkerHung", "error_text": f"the job's worker {hang.reason}, and was killed"}
     # A supervisor cannot tell which functions the frames belong to. Marking the traceback as truncated (``OMISSION``)
     # makes the gateway hide all of it from restricted tokens.
     write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack + OMISSION, **error))
     record = replace(without_worker_fields(record), failures=record.failures + 1, crashes=0, details=None, **error)
+
     if record.failures > policy.retries:
         size = record.data_bytes + len(write.value)
         return *keys.end_writes(job_id, replace(record, state=JobState.FAILED), size, has_data=True), write

@@ -38,7 +38,11 @@ def kill_with_descendants(process: Subprocess) -> None:
     A process that has started its own session, as a daemon does, is spared together with its descendants.
     """
     parents = {pid: parent for pid, parent in process_parents().items() if is_in_this_session(pid)}
-    pids = [process.pid] if process.returncode is None and parents.get(process.pid) == os.getpid() else []
+    is_running_child = process.returncode is None and parents.get(process.pid) == os.getpid()
+    if not is_running_child:
+        return
+
+    pids = [process.pid]
     # The list grows during the loop, as each process adds its children.
     for pid in pids:
         with suppress(OSError):

@@ -1,4 +1,16 @@
-"""``Worker``: claims the jobs of one function for this node, and hands them over when the node is drained."""
+"""``Worker``: claims the jobs of one function for this node, and hands them over when the node is drained.
+
+One of a function's workers is elected as its *dispatcher*, which watches the queue and *offers* jobs to all workers.
+A job passes through this module as follows:
+
+1. ``_take_offer`` takes a concurrency slot, and starts a task for the job.
+2. ``_claim_and_run`` *claims* the job with a transaction in the Raft store, and runs it in an ``Execution``.
+3. ``_check_claim`` interrupts the job if it is cancelled, or if another worker has taken it.
+4. ``_on_job_task_done`` releases the slot and the limits.
+
+The worker reports two special cases to the dispatcher. A job is *deferred* while an earlier attempt of it still runs on
+this node. A job is *dropped* if the store may assign it to this worker, although the worker is not running it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +20,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import islice
-from math import inf
 from typing import Final, NoReturn
 
 from zmesh.base.incidents import IncidentKind
@@ -22,7 +33,7 @@ from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
 from zmesh.functions.jobs.dispatch.election import DispatcherElection
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.execution import Execution
-from zmesh.functions.jobs.records import JOB_CHILD, children_in, page_at, read_record, write_worker
+from zmesh.functions.jobs.records import JOB_CHILD, children_in, deleted_entry, page_at, read_record, write_worker
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
@@ -37,6 +48,7 @@ from zmesh.state.protocol.lease_clocks import RENEWALS
 LEASE_S: Final = 60.0
 # A worker counts as dead if its node is still unknown to this node after this time.
 UNKNOWN_NODE_GRACE_S: Final = 5.0
+# A worker deletes expired finished jobs at least this often.
 PRUNE_INTERVAL_S: Final = 3600.0
 # A failed offer is returned after this delay, so that the dispatcher first sees why the claim has failed.
 WATCH_LAG_S: Final = 0.02
@@ -76,7 +88,10 @@ class Worker:
     def __init__(
         self, name: str, context: WorkerContext, shared: SharedByWorkers, is_healthy: Callable[[], bool]
     ) -> None:
-        """``name`` is "NODE INCARNATION NUMBER". Jobs are claimed only while ``is_healthy()``."""
+        """Create a worker that claims jobs only while ``is_healthy()``.
+
+        ``name`` is "NODE INCARNATION NUMBER". Its first two words identify the worker's process.
+        """
         self._name = name
         self._context = context
         self._shared = shared
@@ -117,6 +132,7 @@ class Worker:
 
         # This future gets the first store error of any job's task, which ends ``run``.
         self._store_error = self._loop.create_future()
+        # This is the id of the lease under which the worker is registered, or 0 if there is none to revoke.
         self._lease = 0
         self._lease_lost = asyncio.Event()
         self._is_leaving = False  # The worker claims no more jobs.
@@ -134,6 +150,7 @@ class Worker:
 
     @property
     def keeps_jobs_waiting(self) -> bool:
+        """Whether jobs wait for one of this worker's slots, or for the end of an earlier attempt on this node."""
         is_deferring = bool(self._client.deferred) and self._client.latest.has_ready_jobs
         return is_deferring or (self._activity().has_waiting_jobs and not self._context.slots.free)
 
@@ -144,7 +161,9 @@ class Worker:
         try:
             await race(
                 self._keep_registered(),
-                watch_forever(self._strong, self._keys.registrations, self._load, self._apply),
+                watch_forever(
+                    self._strong, self._keys.registrations, self._load_registrations, self._apply_registrations
+                ),
                 self._election.run(),
                 self._client.run(),
                 self._limits.run(),
@@ -165,13 +184,17 @@ class Worker:
             if job_id not in self._executions:
                 # If the claim still reaches the store, the job becomes free when the lease ends.
                 task.cancel()
+
         executions = self._executions.values()
-        has_threads = any(each.slot.has_busy_threads for each in executions)
+        has_threads = any(execution.slot.has_busy_threads for execution in executions)
         must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
-        # Ending the lease frees all suspended jobs at once, which saves a write per job.
+        # Ending the lease frees all suspended jobs at once, which saves a write per job. That shortcut is not
+        # taken if the lease has to stay until threads have finished.
         abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
         for execution in abandoned:
             execution.abandon()
+
+        # Each remaining job is requeued with a transaction of its own.
         hand_overs = [
             execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
             for execution in executions
@@ -180,6 +203,8 @@ class Worker:
         if abandoned:
             hand_overs.append(self._store.note_departure(self._name))
         await asyncio.gather(*hand_overs, return_exceptions=True)
+
+        # A job whose function had already ended is not handed over, and may still be storing its outcome.
         ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
         if ending:
             await asyncio.wait(ending)
@@ -199,8 +224,11 @@ class Worker:
                 self._lease = 0
 
     def _threads_hold_keys(self) -> bool:
-        executions = *self._executions.values(), *self._closing.values()
-        return self._context.settings.key_limit is not None and any(each.slot.has_busy_threads for each in executions)
+        """Whether a job's thread is still running, and so still counts toward the limit of its concurrency key."""
+        if self._context.settings.key_limit is None:
+            return False
+        executions = [*self._executions.values(), *self._closing.values()]
+        return any(execution.slot.has_busy_threads for execution in executions)
 
     def close(self) -> None:
         """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
@@ -227,42 +255,50 @@ class Worker:
         strong = self._strong
         while self._should_be_registered():
             lease_lost = asyncio.Event()
-            # The lease must outlast the busy limit even if the process becomes busy just before a renewal.
-            busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
-            lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
-            grant = partial(strong.grant, lease_s, lost=lease_lost.set)
+            grant = partial(strong.grant, self._lease_duration_s(), lost=lease_lost.set)
             lease = await retry_until_available(grant, STORE_TIMEOUT_S)
             self._lease = lease.lease_id
-            # Replace the event only now: deleting the old registration during the grant is no loss of the new lease.
+            # Replace the event only now. If the old registration was deleted during the grant, that has set the old
+            # event, and must not count as the loss of the new lease.
             self._lease_lost = lease_lost
             # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
             if self._has_left:
                 strong.held_leases.end_soon(self._lease)
                 break
+
             with suppress(LeaseGone):
                 txn = self._registration()
                 await retry_until_available(strong.transact, txn, STORE_TIMEOUT_S, except_on=(LeaseGone,))
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
-                while not self._lease_lost.is_set():
-                    self._store.retention.prune_soon()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(PRUNE_INTERVAL_S):
-                            await self._lease_lost.wait()
+                await self._prune_jobs_until_lease_is_lost()
             if self._lease:
                 strong.held_leases.end_soon(self._lease)
         if self._has_left:
             # Wait until cancelled. If this method returned, the supervisor would start a new worker.
             await asyncio.Event().wait()
 
+    def _lease_duration_s(self) -> float:
+        """Return a duration that outlasts the longest allowed stall, even if that begins just before a renewal."""
+        busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
+        return max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
+
+    async def _prune_jobs_until_lease_is_lost(self) -> None:
+        while not self._lease_lost.is_set():
+            self._store.retention.prune_soon()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PRUNE_INTERVAL_S):
+                    await self._lease_lost.wait()
+
     def _registration(self) -> Txn:
         settings = self._context.settings
-        writes = [Put(self._keys.worker + self._name, write_worker(""), self._lease)]
+        writes = [Put(self._keys.worker + self._name, write_worker(stall_reason=""), self._lease)]
         if settings.cron is not None:
             writes.append(Put(self._keys.scheduler + self._name, settings.fingerprint.encode(), self._lease))
         return Txn((), (*writes, Put(self._keys.directory_entry, b"")))
 
     def _should_be_registered(self) -> bool:
-        return self._name.startswith(f"{self._processes.own()} ") and not self._has_left
+        is_current_incarnation = self._name.startswith(f"{self._processes.own()} ")
+        return is_current_incarnation and not self._has_left
 
     def prune_dead_workers(self) -> None:
         """Revoke the leases of workers that are gone. Call this when nodes, the policy or the health have changed."""
@@ -271,18 +307,22 @@ class Worker:
         grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
         if self._prune_timer is not None:
             self._prune_timer.cancel()
-        is_undecided = False
+
         # Only the first few living workers, in the order of their names, revoke leases.
-        others_will_revoke = self._processes.are_enough_up(
-            key.rpartition(" ")[0] for key in self._workers if key < self._name
-        )
-        for name, worker in () if others_will_revoke or self._is_leaving else self._workers.items():
+        earlier_processes = (name.rpartition(" ")[0] for name in self._workers if name < self._name)
+        if self._processes.are_enough_up(earlier_processes) or self._is_leaving:
+            self._prune_timer = None
+            return
+
+        is_undecided = False
+        for name, worker in self._workers.items():
             if name == self._name:
                 continue
-            process = name.rpartition(" ")[0]
+            node_id, _, _ = name.partition(" ")
+            process, _, _ = name.rpartition(" ")
             is_overdue = now - self._seen_at[name] >= grace_s
             if self._processes.is_up(process):
-                if not self._runtime.access.may_offer(name.partition(" ")[0], self._store.function):
+                if not self._runtime.access.may_offer(node_id, self._store.function):
                     # The policy has excluded that worker, so it cannot even revoke its own lease.
                     self._strong.held_leases.end_soon(worker.lease)
             elif self._processes.has_ended(process) or (is_overdue and self._processes.is_unknown(process)):
@@ -291,14 +331,15 @@ class Worker:
                 is_undecided = True
         self._prune_timer = self._loop.call_later(grace_s, self.prune_dead_workers) if is_undecided else None
 
-    async def _load(self) -> None:
+    async def _load_registrations(self) -> None:
         """Read the registrations, because the watch has just started or has missed changes."""
         entries, revision = await self._strong.items(self._keys.registrations, self._store.timeout_s)
         known_keys = [self._election.key, *(entry.key for entry in self._workers.values())]
         present_keys = {entry.key for entry in entries}
-        self._apply([KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys] + entries)
+        missed_deletions = [deleted_entry(key, revision) for key in known_keys if key not in present_keys]
+        self._apply_registrations(missed_deletions + entries)
 
-    def _apply(self, changes: Sequence[KeyValue]) -> None:
+    def _apply_registrations(self, changes: Sequence[KeyValue]) -> None:
         for entry in changes:
             if entry.key == self._election.key:
                 self._election.update(entry)
@@ -309,7 +350,8 @@ class Worker:
     def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
         self._seen_at.pop(name, None)
-        if entry.version:
+        is_registered = entry.version > 0
+        if is_registered:
             self._workers[name] = entry
             self._seen_at[name] = self._loop.time()
             if name == self._name and known is None:
@@ -321,34 +363,46 @@ class Worker:
     # -- updates of this worker's jobs ---------------------------------------------------------------------------------
 
     def _receive(self, sender: str, message: Demand | Supply) -> None:
-        if isinstance(message, Demand):
-            if self._election.dispatcher is not None:
-                self._election.dispatcher.receive(sender, message)
+        """Pass a worker's ``Demand`` to the dispatcher that runs here, or apply a dispatcher's ``Supply``."""
+        dispatcher = self._election.dispatcher
+        if isinstance(message, Demand) and dispatcher is not None:
+            dispatcher.receive(sender, message)
+        if isinstance(message, Demand) or self._has_left:
             return
+
         before = self._client.latest
-        if self._has_left or not self._client.accept(sender, message) or not message.revision:
+        is_accepted = self._client.accept(sender, message)
+        is_dispatcher_loading = not message.revision
+        if not is_accepted or is_dispatcher_loading:
             return
-        # The dispatcher only reports changes from now on, so read any earlier changes from the store.
-        if not before.revision:
-            self._verify([*self._job_tasks, *self._client.dropped])
+
+        # A dispatcher that has just connected or loaded its queue only reports changes from now on. So read any earlier
+        # changes from the store, and let every job check for an answer to its question.
+        is_first_update = not before.revision
+        if is_first_update:
+            self._verify_claims_soon([*self._job_tasks, *self._client.dropped])
         for job_id, state in message.claims.items():
             self._check_claim(job_id, state)
-        for job_id in message.answered if before.revision else self._executions:
+        maybe_answered = self._executions if is_first_update else message.answered
+        for job_id in maybe_answered:
             if job_id in self._executions:
                 self._executions[job_id].answer_wakeup.set()
+
         for offer in message.offers:
             self._take_offer(offer)
         self._client.refill()
+
         self._history.set_queued(message.queued)
-        if message.interval != before.interval or not before.revision:
+        if message.interval != before.interval or is_first_update:
             self._watchdog.update_interval(message.interval)
         self._watchdog.note_activity()
 
-    def _verify(self, job_ids: Sequence[str]) -> None:
+    def _verify_claims_soon(self, job_ids: Sequence[str]) -> None:
         self._unverified.update(dict.fromkeys(job_ids))
         self._must_verify.set()
 
     async def _verify_loop(self) -> NoReturn:
+        """Read the claims of the jobs in ``_unverified`` from the store, in batches, and check each of them."""
         while True:
             while not self._unverified:
                 self._must_verify.clear()
@@ -356,6 +410,7 @@ class Worker:
             job_ids = list(islice(self._unverified, MAX_TXN_OPERATIONS))
             for job_id in job_ids:
                 del self._unverified[job_id]
+
             reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
             done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
             for index, job_id in enumerate(job_ids):
@@ -364,8 +419,8 @@ class Worker:
                     entry = page.items[0]
                     self._check_claim(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
                 elif page.more:  # The reply was full.
-                    self._verify([job_id])
-                else:
+                    self._verify_claims_soon([job_id])
+                else:  # The job has left the queue, so nobody holds it.
                     self._check_claim(job_id, ClaimState(done.revision))
 
     def _check_claim(self, job_id: str, state: ClaimState) -> None:
@@ -373,13 +428,19 @@ class Worker:
         execution = self._executions.get(job_id)
         if execution is None:
             if job_id in self._job_tasks:
-                if state.revision >= self._early_states.get(job_id, state).revision:
+                # The claim is still in flight. Keep the newest update for ``_claim_and_run``.
+                known = self._early_states.get(job_id)
+                if known is None or state.revision >= known.revision:
                     self._early_states[job_id] = state
-            elif state.revision > self._client.dropped.get(job_id, inf) and state.worker != self._name:
-                del self._client.dropped[job_id]
-        elif state.revision <= execution.claim.revision:
+            elif job_id in self._client.dropped:
+                is_newer = state.revision > self._client.dropped[job_id]
+                if is_newer and state.worker != self._name:
+                    del self._client.dropped[job_id]
             return
-        elif not state.is_claim_of(execution.record):
+
+        if state.revision <= execution.claim.revision:
+            return
+        if not state.is_claim_of(execution.record):
             if not execution.is_stopped:
                 self._note_interruption(job_id)
             execution.abandon()
@@ -403,27 +464,38 @@ class Worker:
         earlier = self._shared.attempts.get((self._store.function, job_id))
         if earlier is not None:
             self._defer(job_id)
+
         # If an earlier attempt has computed the concurrency key that the dispatcher lacks, return the offer with that
         # key. The dispatcher then offers the job again once the key is below its limit.
         lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
         key = record.computed_key if record is not None and lacks_key else ""
-        if key or record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
+        must_wait = bool(key) or earlier is not None
+        if record is None or must_wait:
             self._client.give_back(job_id, key)
             return
-        if self._client.dropped.pop(job_id, None) is not None:
+        has_slot = self._client.take_slot() if self._may_claim() else False
+        if not has_slot:
+            self._client.give_back(job_id)
+            return
+
+        if job_id in self._client.dropped:
+            del self._client.dropped[job_id]
             self._client.ask_soon()
+
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
         lease = self._workers[self._name].lease
         limits = self._limits.acquire(offer, lease)
         isolation = self._shared.isolation
         claim = ClaimRequest(self._context, offer, record, limits, self._name, lease, self._workers, isolation)
+
         task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
-        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, record.worker == self._name))
+        was_own = record.worker == self._name
+        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, was_own))
 
     def _defer(self, job_id: str) -> None:
-        """An earlier attempt may still have a thread here, which cannot be stopped. Defer the job until it ends."""
+        """Ask not to be offered a job until its earlier attempt here has ended, since a thread cannot be stopped."""
         if job_id not in self._client.deferred:
             self._client.deferred[job_id] = None
             self._client.ask_soon()
@@ -436,10 +508,12 @@ class Worker:
         self._client.ask_soon()
 
     def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
-        self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
+        """Let the job run on this node again. ``closing`` is the task that has waited for the attempt's end, if any."""
+        ended = self._shared.attempts.pop((self._store.function, job_id))
+        ended.set_result(None)
+        execution = None if closing is None else self._closing.pop(closing)
         # Threads can remain at this point only if the node is leaving.
-        has_threads = closing is not None and self._closing.pop(closing).slot.has_busy_threads
-        if not has_threads:
+        if execution is None or not execution.slot.has_busy_threads:
             self._limits.release_hold(job_id)
 
     def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_own: bool, _task: object) -> None:
@@ -450,6 +524,7 @@ class Worker:
         del self._job_tasks[job_id]
         self._early_states.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
+
         claim.release_isolation()
         if not claim.may_be_written:
             self._limits.forget(job_id)
@@ -458,8 +533,12 @@ class Worker:
             execution.close()
         elif claim.has_slot:
             self._context.slots.leave()
+
+        # Threads and interrupted tasks can outlive the job's main task. The attempt then ends only when they have.
         has_threads = execution is not None and execution.slot.has_busy_threads
-        if execution is None or not (has_threads or job_id in self._interrupted or self._is_leaving):
+        was_interrupted = job_id in self._interrupted or self._is_leaving
+        may_still_run = has_threads or was_interrupted
+        if execution is None or not may_still_run:
             self._end_attempt(job_id)
         else:
             closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
@@ -469,13 +548,15 @@ class Worker:
                 self._defer(job_id)  # The dispatcher then says whether jobs wait for the key.
         self._interrupted.discard(job_id)
         self._client.refill()
+
         # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
         # Report such a job as dropped, so that the dispatcher offers it again.
-        may_be_claimed = (was_own or claim.may_be_written) if execution is None else not execution.claim.is_settled
+        may_have_claimed = was_own or claim.may_be_written
+        may_be_claimed = may_have_claimed if execution is None else not execution.claim.is_settled
         if may_be_claimed and not self._is_leaving:
             self._client.dropped[job_id] = claim.revision
             self._client.ask_soon()
-            self._verify([job_id])
+            self._verify_claims_soon([job_id])
         if claim.is_held_elsewhere:
             self._loop.call_later(WATCH_LAG_S, self._client.give_back, job_id)
 
@@ -497,11 +578,15 @@ class Worker:
                 self._store_error.set_exception(error)
 
     async def _run(self, execution: Execution, claim: ClaimRequest, data: Sequence[KeyValue]) -> None:
+        """Run a claimed job. If the job has been retried, its failed children are retried first."""
         record = execution.record
-        if record.generation and record.state is not JobState.CANCELLED:
+        was_retried = record.generation > 0
+        if was_retried and record.state is not JobState.CANCELLED:
             links = children_in(execution.without_handled_children(data), self._keys.data(record) + JOB_CHILD)
             await retry_children(self._shared.store_of, execution, list(links))
-        if not await claim.holds_limits() or execution.is_stopped:
+
+        holds_limits = await claim.holds_limits()
+        if not holds_limits or execution.is_stopped:
             return
         self._limits.release_permit(execution.job_id)
         await execution.run(data)

@@ -50,24 +50,29 @@ def as_step(function: Any, /) -> Any:
             "@zmesh.as_step below the framework's decorator"
         )
     name = function.__name__
-    hidden, context_class = context_parameter(function)
+    context_name, context_class = context_parameter(function)
 
     @wraps(function, updated=())
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         caller = calling_job(name)
         if caller is not None:
             job, scope = caller
-            args = (context_class(scope.attempt.context.server.network, job), *args) if context_class else args
+            if context_class:
+                context = context_class(scope.attempt.context.server.network, job)
+                args = (context, *args)
             return await job.step(Step(function, args, kwargs, name, is_wrapped=True))
-        if hidden:
+
+        # Outside a job, the function is simply called.
+        if context_name:
             raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
         result = await in_thread(function, *args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
-    if hidden:
+    if context_name:
+        # Hide the context parameter from frameworks that inspect the function.
         signature = declared_signature(function)
         vars(wrapper)["__signature__"] = signature.replace(parameters=list(signature.parameters.values())[1:])
-        wrapper.__annotations__ = {key: hint for key, hint in wrapper.__annotations__.items() if key != hidden}
+        wrapper.__annotations__ = {key: hint for key, hint in wrapper.__annotations__.items() if key != context_name}
     return wrapper
 
 

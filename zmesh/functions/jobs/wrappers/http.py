@@ -68,7 +68,8 @@ def step_transport(transport: T, /) -> T:
     if hasattr(client, "_mounts") and hasattr(client, "aclose"):
         # httpx has no public way to reach the transports that it creates for proxies.
         client._transport = step_transport(client._transport)
-        client._mounts = {pattern: each and step_transport(each) for pattern, each in client._mounts.items()}
+        # A mount is None for the URLs that use no proxy.
+        client._mounts = {pattern: mount and step_transport(mount) for pattern, mount in client._mounts.items()}
         return transport
     if isinstance(transport, type) or not hasattr(transport, "handle_async_request"):
         raise UsageError(
@@ -100,8 +101,12 @@ class _StepTransport:
             return await self._transport.handle_async_request(request)
         await request.aread()
         caller.scope.attempt.credentials.note_request(request)
-        httpx = sys.modules[type(request).__module__.partition(".")[0]]
-        body = _stream_class(httpx.AsyncByteStream)(caller, step_id, self._transport, request)
+
+        # The response must come from the same library as the request: httpx or httpx2.
+        package, _, _ = type(request).__module__.partition(".")
+        httpx = sys.modules[package]
+        stream_class = _stream_class(httpx.AsyncByteStream)
+        body = stream_class(caller, step_id, self._transport, request)
         status, headers = await body.next_part()
         return httpx.Response(status, headers=headers, stream=body)
 
@@ -123,16 +128,21 @@ class RecordedResponse(NamedTuple):
         return f"HTTP {self.status}: {response.text}"
 
     def encrypted(self, sealer: Sealer, *, only_cookies: bool) -> RecordedResponse:
-        hidden = [each for each in self.headers if not only_cookies or each[0].lower() in ALWAYS_ENCRYPTED]
-        if only_cookies and not hidden:
+        """Move either the cookies, or all headers and the body, into one encrypted header."""
+        if not only_cookies:
+            data = sealer.encrypt_for_members(msgpack.encode((self.headers, self.compressed_body)))
+            return RecordedResponse(self.status, [(ENCRYPTED_HEADER, data)], compressed_body=None)
+
+        hidden = [(name, value) for name, value in self.headers if name.lower() in ALWAYS_ENCRYPTED]
+        if not hidden:
             return self
-        data = sealer.encrypt_for_members(msgpack.encode((hidden, None if only_cookies else self.compressed_body)))
-        headers = [*(each for each in self.headers if each not in hidden), (ENCRYPTED_HEADER, data)]
-        return RecordedResponse(self.status, headers, self.compressed_body if only_cookies else None)
+        visible = [(name, value) for name, value in self.headers if name.lower() not in ALWAYS_ENCRYPTED]
+        data = sealer.encrypt_for_members(msgpack.encode((hidden, None)))
+        return RecordedResponse(self.status, [*visible, (ENCRYPTED_HEADER, data)], self.compressed_body)
 
     def decrypted(self, sealer: Sealer) -> tuple[Headers, bytes]:
         """Return the headers and the body. Raises ``Refused``."""
-        headers = [each for each in self.headers if each[0] != ENCRYPTED_HEADER]
+        headers = [(name, value) for name, value in self.headers if name != ENCRYPTED_HEADER]
         data = dict(self.headers).get(ENCRYPTED_HEADER)
         hidden, body = ([], None) if data is None else msgpack.decode(sealer.decrypt_as_member(data))
         return headers + hidden, zlib.decompress(body or self.compressed_body or b"")
@@ -157,8 +167,9 @@ class EncryptedFailure(FailedResponse):
 def _reports_error(stream: bytearray) -> bool:
     """Whether a stream reports that it has failed, although its status was sent as a success."""
     lines = stream.rstrip().split(b"\n")
-    # In JSON lines, an error that further lines follow concerns only one item.
-    for event in (*(line[5:] for line in lines if line.startswith(b"data:")), lines[-1]):
+    server_sent_events = [line.removeprefix(b"data:") for line in lines if line.startswith(b"data:")]
+    # In JSON Lines, only the last line counts. An error in an earlier line concerns just one item.
+    for event in (*server_sent_events, lines[-1]):
         with suppress(ValueError, AttributeError, RecursionError):
             fields = json.loads(event) if b'"error"' in event else {}
             if fields.get("error") or fields.get("type") in ("error", "response.failed"):
@@ -180,11 +191,14 @@ class _ResponseStream:
         self._request = request
         # The first part is the status with the headers. Chunks follow, and then None.
         self._parts: asyncio.Queue[Any] = asyncio.Queue()
+        # This is true if the client gets the chunks as they arrive, before the step is recorded.
         self._is_live = False
         # The client and the history get the body as it was sent. A decoded copy is searched for events and credentials.
         self._body = bytearray()
         self._decoded = bytearray()
+        # The client has already been given this much of ``_body``.
         self._passed_bytes = 0
+        # While the body is being read, this is a timeout without a deadline. ``_stop_reading`` sets one.
         self._reading: asyncio.Timeout | None = None
         self._error: BaseException | None = None
         step = RequestStep(self._send, request, step_id)
@@ -203,6 +217,8 @@ class _ResponseStream:
             self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
             if self._is_live:
                 self._parts.put_nowait((response.status_code, response.headers.raw))
+
+            # A second response object lets httpx undo the ``Content-Encoding``, while ``_receive`` keeps the raw bytes.
             decoder = type(response)(200, headers=response.headers, content=self._receive(response))
             try:
                 async with asyncio.timeout(None) as self._reading:
@@ -226,6 +242,7 @@ class _ResponseStream:
             yield chunk
             if not self._is_live:
                 continue
+            # The search begins a little before the new data, because the event may span two chunks.
             if LAST_EVENT.search(self._decoded, searched_bytes - len(LAST_EVENT.pattern)):
                 self._stop_reading(END_OF_BODY_S)
             else:
@@ -251,6 +268,7 @@ class _ResponseStream:
         self._error = asyncio.CancelledError() if task.cancelled() else task.exception()
         recorded = task.result() if self._error is None else None
         if isinstance(self._error, FailedResponse):
+            # The client gets a failed response like any other, followed by the error of a broken stream, if any.
             recorded = RecordedResponse(*self._error.args)
             self._error = self._error.__cause__
         try:
@@ -294,8 +312,8 @@ class _ResponseStream:
         try:
             await self._task
         except FailedResponse as failure:
-            for each in filter(None, (reader_error, self._request)):
-                vars(each).setdefault(SEEN_AT, vars(failure).get(SEEN_AT, {}))
+            for carrier in filter(None, (reader_error, self._request)):
+                vars(carrier).setdefault(SEEN_AT, vars(failure).get(SEEN_AT, {}))
 
 
 @cache

@@ -34,7 +34,9 @@ class RequestStep(Step):
     """
 
     def __init__(self, send: Callable[[bytes], Any], request: Any, step_id: str) -> None:
-        super().__init__(send, (hashlib.sha256(request.url.raw_path + request.content).digest(),), {}, step_id)
+        digest = hashlib.sha256(request.url.raw_path + request.content).digest()
+        super().__init__(send, (digest,), {}, step_id)
+
         url = request.url
         fields, prompt = _split_body(request)
         self._parts = {
@@ -48,7 +50,9 @@ class RequestStep(Step):
         }
         # All parts except the last, the prompt, must match the recorded request.
         self.binding = len(self._parts) - 1
-        self._has_temporary_path = bool(TEMPORARY_NAME.search(repr((self._parts["query"], fields)).encode()))
+        # The name of a temporary file differs in each attempt, so ``Step`` needs to know whether the request has one.
+        query_and_fields = repr((self._parts["query"], fields)).encode()
+        self._has_temporary_path = bool(TEMPORARY_NAME.search(query_and_fields))
 
     def checksums(self, _is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
         checksum = partial(plain_checksum, ignores_temporary=ignores_temporary)
@@ -63,16 +67,22 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     whole = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
         return None, whole
+
     fields: Any = None
     if request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
         fields = parse_qs(request.content.decode("latin-1"), keep_blank_values=True)
     with suppress(ValueError, RecursionError):
         fields = msgspec.json.decode(request.content, type=dict | list)
+    if fields is None:
+        return None, whole
     if not isinstance(fields, dict):
-        return fields, whole if fields is None else {}
+        return fields, {}
+
     if "jsonrpc" in fields:
         # Ignore the JSON-RPC id, because it comes from a counter that differs between processes.
         fields.pop("id", None)
     prompt = {name: fields.pop(name) for name in PROMPT_FIELDS.intersection(fields)}
     is_for_model = any(map(MODEL_FIELD.fullmatch, fields)) or fields.keys() <= {"system", "tools"}
-    return (None, whole) if prompt and is_for_model else (fields, prompt)
+    if prompt and is_for_model:
+        return None, whole
+    return fields, prompt

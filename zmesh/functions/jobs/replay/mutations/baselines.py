@@ -53,11 +53,13 @@ class Baseline:
         self.is_complete = contents is not None
         self._size = 0 if self.is_complete else _size_of(value)
         self.contents = _sample_of(value, self._size) if contents is None else contents
+        # This is true if a replay may skip a change to the object, as it may for an API client's internal state.
         self.is_optional = False
         # This is true if two steps have had the object in their arguments at the same time.
         self.is_shared = False
         # This is true if ``contents`` includes the changes of a concurrent step.
         self.has_advanced = False
+        # This ordered set has the ``ArgumentWatch`` of each step that uses this snapshot.
         self.watches: dict[Any, None] = {}
 
     def may_have_changed(self) -> bool:
@@ -92,19 +94,27 @@ def _count_items(value: Any) -> int:
 
 
 def _sample_of(value: Any, size: int) -> Contents:
-    """Return some of the first ``size`` items, by key or index. Each read is one call, as in ``contents_of``."""
+    """Return some of the first ``size`` items, by key or index.
+
+    Another thread may be changing the collection, so the items are copied by one built-in call, not in a Python loop.
+    """
     if isinstance(value, list | tuple | bytearray):
         spread = slice(size - 1, None, -(size // SAMPLE_ITEMS + 1))
         return dict(zip(range(size)[spread], value[spread], strict=False))
     if isinstance(value, dict | deque):
-        added = len(value) - size
+        # Take the last items, but skip those that were appended since the collection had ``size`` items.
+        added = max(len(value) - size, 0)
         items = value.items() if isinstance(value, dict) else value
-        last = list(islice(reversed(items), max(added, 0), max(added, 0) + SAMPLE_ITEMS))
-        return dict(last if isinstance(value, dict) else zip(reversed(range(size)), last, strict=False))
+        last = list(islice(reversed(items), added, added + SAMPLE_ITEMS))
+        if isinstance(value, dict):
+            return dict(last)
+        return dict(zip(reversed(range(size)), last, strict=False))
     if isinstance(value, set):
         return {"size": len(value)} | dict.fromkeys(islice(value, SAMPLE_ITEMS))
+    # The value is a ``memoryview`` or a NumPy array.
     flat = value.cast("B") if isinstance(value, memoryview) else value.flat
-    return [*value.shape, flat[:: size // value.itemsize // SAMPLE_ITEMS + 1].tobytes()]
+    stride = size // value.itemsize // SAMPLE_ITEMS + 1
+    return [*value.shape, flat[::stride].tobytes()]
 
 
 def _first_items(value: Any, size: int) -> Contents:
@@ -169,16 +179,25 @@ class TrackedArgument:
             heappush(queue, (is_sample, rank + parent_rank, number, parent_rank, siblings))
             if not has_contents(value):
                 continue
+
             items = _count_items(value)
             fits = items <= max(room, SAMPLE_ITEMS)
-            room -= items if fits else 0
-            baseline = self.baselines[id(value)] = Baseline(value, contents_of(value) if fits else None)
+            if fits:
+                room -= items
+                baseline = Baseline(value, contents_of(value))
+            else:
+                baseline = Baseline(value)
+            self.baselines[id(value)] = baseline
             if is_sample:
                 self.sampled.add(id(value))
             parts = self._mutable_parts(baseline.contents)
             heappush(queue, (is_sample or not fits, rank, len(self._seen), rank, parts))
+        if not queue:
+            return
+
         # Samples are read last. If the limit was reached before them, other objects have to serve as a sample.
-        if queue and not min(queue)[0]:
+        has_reached_samples, *_ = min(queue)
+        if not has_reached_samples:
             self.sampled.update(islice(self.baselines, RESTORED_OBJECTS, None))
 
     def _mutable_parts(self, contents: Contents) -> Iterator[Any]:

@@ -48,6 +48,7 @@ logger = logging.getLogger("zmesh.jobs")
 # those changes slows every later operation, so each scope checks at most this many timed-out steps.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
+# The following reasons complete the error message for changes that a replay cannot restore.
 TOO_LARGE: Final = "they are too large for the job's history"
 NOT_YET: Final = "the worker stopped before it had recorded them"
 UNTRACKED: Final = "an argument is too large to track all changes to it"
@@ -91,11 +92,15 @@ class KnownObjects(dict[ObjectPath, Baseline]):
 
     def __missing__(self, path: ObjectPath) -> Baseline:
         # Once a concurrent step has changed the parent, an index in the path may lead to another object.
-        if len(path) > 1 and not (parent := self[path[:-1]]).has_advanced:
+        parent_path = path[:-1]
+        parent = self[parent_path] if parent_path else None
+        if parent is not None and not parent.has_advanced:
             for key, part in objects_in(parent.load()):
-                if (*path[:-1], _key(key)) not in self and has_contents(part):
-                    self[(*path[:-1], _key(key))] = baseline = Baseline(part, contents_of(part))
+                child_path = (*parent_path, _key(key))
+                if child_path not in self and has_contents(part):
+                    baseline = Baseline(part, contents_of(part))
                     baseline.watches = parent.watches
+                    self[child_path] = baseline
         if path not in self:
             raise ValueError(OTHER_ARGUMENTS)
         return self[path]
@@ -117,9 +122,9 @@ class WatchedObjects:
     def is_shared(self, value: object) -> bool:
         """Whether ``value`` was passed to concurrent steps, at this level of nesting or an outer one."""
         baseline = self.baselines.get(id(value))
-        return (baseline is not None and baseline.is_shared) or (
-            self.parent is not None and self.parent.is_shared(value)
-        )
+        if baseline is not None and baseline.is_shared:
+            return True
+        return self.parent is not None and self.parent.is_shared(value)
 
     def is_in_use(self, value: object) -> bool:
         """Whether another step may be changing an object."""
@@ -130,7 +135,14 @@ class WatchedObjects:
 
 
 class ArgumentWatch:
-    """Detects and records changes to the arguments of one step, and reapplies the changes in a replay."""
+    """Detects and records changes to the arguments of one step, and reapplies the changes in a replay.
+
+    The constructor takes the baselines. After the step has run, ``finish`` and ``record`` encode the differences. A
+    replay calls ``restore`` instead. Then ``advance`` updates the shared baselines, and ``close`` ends the watch.
+
+    ``may_have_clients`` says that the arguments may contain objects that are not plain data, such as API clients.
+    ``is_limited`` says that large arguments are tracked only in part (see ``baselines.py``).
+    """
 
     def __init__(
         self,
@@ -155,28 +167,37 @@ class ArgumentWatch:
         # These objects were passed to earlier steps that the job no longer waits for. The threads of those steps may
         # still be modifying the objects.
         self._inherited: set[Baseline] = set()
+        # ``_read`` caches each object and its current contents here, by ``id()``.
         self._present: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
+
         # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
-        each_argument = [TrackedArgument(each, is_limited) for each in arguments.values()]
-        each_argument.sort(key=lambda each: each.is_complete)
-        tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
+        tracked_arguments = [TrackedArgument(value, is_limited) for value in arguments.values()]
+        tracked_arguments.sort(key=lambda argument: argument.is_complete)
+        tracked: dict[int, Baseline] = {}
+        restorable: set[int] = set()
+        for argument in tracked_arguments:
+            tracked.update(argument.baselines)
+            restorable |= argument.baselines.keys() - argument.sampled
         # These objects appear only in the sampled part of a large argument. A change to one of them is not restored,
         # because the step has probably changed untracked objects too.
-        self._sampled = tracked.keys() - {key for each in each_argument for key in each.baselines.keys() - each.sampled}
+        self._sampled = tracked.keys() - restorable
+
         for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()], tracked):
-            self._join(baseline, path)
+            self._watch(baseline, path)
         for other in objects.abandoned:
             for baseline, path in other._paths.items():
                 if baseline not in self._paths and baseline not in other._inherited:
                     self._inherited.add(baseline)
-                    self._join(baseline, (other._name, *path))
+                    self._watch(baseline, (other._name, *path))
 
     def _walk(
         self, pending: list[tuple[ObjectPath, Any, bool]], tracked: dict[int, Baseline] | None = None
     ) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
+
+        Each item of ``pending`` is ``(path, object, is_optional)``. The list grows while it is traversed.
 
         An object's existing snapshot is reused. If ``tracked`` is given, it has all new snapshots.
         """
@@ -195,12 +216,16 @@ class ArgumentWatch:
                 baselines[id(value)].load()  # A concurrent step may have only a sample of it.
             baseline = baselines[id(value)]
             found[id(value)] = path, baseline
-            if parts := objects_in(baseline.contents, followed):
+
+            parts = objects_in(baseline.contents, followed)
+            if parts:
                 private = _private_names(value, baseline.contents)
-                pending += [((*path, _key(key)), part, baseline.is_optional or key in private) for key, part in parts]
+                for key, part in parts:
+                    part_path = (*path, _key(key))
+                    pending.append((part_path, part, baseline.is_optional or key in private))
         return list(found.values())
 
-    def _join(self, baseline: Baseline, path: ObjectPath) -> None:
+    def _watch(self, baseline: Baseline, path: ObjectPath) -> None:
         self._paths[baseline] = path
         baseline.is_shared = bool(baseline.watches)
         baseline.watches[self] = None
@@ -213,12 +238,13 @@ class ArgumentWatch:
         """
         if id(value) not in self._present:
             self._present[id(value)] = value, contents_of(value)
-        return self._present[id(value)][1]
+        _, contents = self._present[id(value)]
+        return contents
 
     def _changed(self) -> list[Baseline]:
         self._present = {}
         suspects = filter(Baseline.may_have_changed, self._paths)
-        return [each for each in suspects if not is_same(each.load(), self._read(each.value))]
+        return [baseline for baseline in suspects if not is_same(baseline.load(), self._read(baseline.value))]
 
     def _known(self) -> KnownObjects:
         return KnownObjects({path: baseline for baseline, path in self._paths.items()})
@@ -232,14 +258,14 @@ class ArgumentWatch:
         if len(self._paths) > len(self._inherited):
             abandoned.append(self)
         if len(abandoned) > MAX_ABANDONED:
-            abandoned.popleft()._leave()
+            abandoned.popleft()._unwatch_all()
 
     def close(self) -> None:
         self.has_finished = False
         if self not in self._objects.abandoned:
-            self._leave()
+            self._unwatch_all()
 
-    def _leave(self) -> None:
+    def _unwatch_all(self) -> None:
         for baseline in self._paths:
             del baseline.watches[self]
             if not baseline.watches:
@@ -257,16 +283,18 @@ class ArgumentWatch:
         receives this step's result.
         """
         changed = self._changed()
-        is_behind = any(watch.has_finished for each in changed for watch in each.watches)
+        is_behind = any(watch.has_finished for baseline in changed for watch in baseline.watches)
         self.has_finished = True
-        return self._encoded(changed, 0, NOT_YET) if is_behind else self._encoded(changed, room_bytes, TOO_LARGE)
+        if is_behind:
+            return self._encoded(changed, room_bytes=0, problem=NOT_YET)
+        return self._encoded(changed, room_bytes, TOO_LARGE)
 
     def record(self, room_bytes: int) -> bytes:
         """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
         return self._encoded(self._changed(), room_bytes, TOO_LARGE)
 
     def _encoded(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
-        """Changes that exceed ``room_bytes`` are replaced by their hash, with ``problem`` as the error message."""
+        """Encode the changes. If they exceed ``room_bytes``, encode only their hash, with ``problem`` as the reason."""
         if not changed:
             return b""
         patches = self._patches(changed)
@@ -319,12 +347,15 @@ class ArgumentWatch:
             old = {id(part) for _, part in objects_in(baseline.contents)}
             baseline.contents = contents
             baseline.has_advanced = True
+
+            # The steps that share this object must also watch the objects that were added to it. Those had no path when
+            # the steps began, so they get the path (None, serial number).
             new = [part for _, part in objects_in(contents) if id(part) not in old]
             for _, added in self._walk([((), part, baseline.is_optional) for part in new]):
                 for watch in baseline.watches:
                     if added not in watch._paths:
                         watch._added += 1
-                        watch._join(added, (None, watch._added))
+                        watch._watch(added, (None, watch._added))
 
     def _rebuild_sets(self) -> None:
         """Rebuild each changed set, so that its iteration order is the same in the original run and in a replay."""
@@ -356,7 +387,8 @@ class ArgumentWatch:
             raise Unrestorable(recorded.problem)
         known = self._known()
         reader = EditReader(known)
-        # Version 0.7 limited every step, and recorded only that a large object had changed, whoever had changed it.
+        # For a large object, version 0.7 recorded only that it had changed, even if the job's own code had changed it.
+        # Skip such a patch if that code has brought the object to the same size again.
         repeated = {(*each.path, each.sizes[1]) for each in own if each.problem != UNTRACKED}
         for patch in recorded.patches:
             if patch.problem == UNTRACKED and (*patch.path, patch.sizes[1]) in repeated:
@@ -408,7 +440,7 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
         recorded = target.get(key, ABSENT)
         if token_of(part) == old:
             continue
-        if _form(part) == _form(recorded):
+        if _comparison_key(part) == _comparison_key(recorded):
             target[key] = part
         elif token_of(recorded) == old or has_contents(part):
             raise ValueError(CONFLICT)
@@ -424,16 +456,16 @@ def _keep_own_items(before: Any, present: Any, target: Any) -> None:
     places: dict[object, deque[int]] = {}
     for index, part in enumerate(target):
         if token_of(part) not in old_tokens:
-            places.setdefault(_form(part), deque()).append(index)
+            places.setdefault(_comparison_key(part), deque()).append(index)
     for part in present:
         if token_of(part) not in old_tokens:
-            indexes = places.get(_form(part))
+            indexes = places.get(_comparison_key(part))
             if not indexes:
                 raise ValueError(CONFLICT)
             target[indexes.popleft()] = part
 
 
-def _form(value: object) -> object:
+def _comparison_key(value: object) -> object:
     with suppress(Mismatch):
         return type(value), canonical(value)
     return id(value)

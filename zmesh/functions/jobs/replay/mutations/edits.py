@@ -5,6 +5,16 @@ again. An object that was already in the arguments is stored as a reference, so 
 
 For example, appending "c" to ``["a", "b"]`` gives the edit ``[["keep", 0, 2], "c"]``. The edit of a dict has an item
 ``[key, value]`` for each assignment, and ``[key]`` for each deletion. The encoding of one value is called its *form*.
+A scalar is its own form. Every other form is a list that begins with a tag:
+
+- ``["old", path]``: an object that was already in the arguments.
+- ``["list" | "dict" | "set", number, edit]``: a new container, as the edit of an empty one. New objects are numbered.
+- ``["instance", number, module, class name, edit]``: a new instance of a class with fields.
+- ``["copy", number, path, edit]``: a new object, as the edit of a copy of an old one.
+- ``["again", number]``: a new object that has appeared before.
+- ``["suffix", length, text]``: the replaced string, with ``text`` appended.
+- ``["tuple", *forms]``: a tuple.
+- ``["value", number, bytes]``: any other value, serialized as a whole. An immutable value has None as its number.
 """
 
 from __future__ import annotations
@@ -70,6 +80,7 @@ class EditWriter:
         self._numbers: dict[int, int] = {}
 
     def edit(self, before: Any, value: Any) -> list[Any]:
+        """Return the edit that turns the contents ``before`` into the present contents of ``value``."""
         after: Any = self._read(value)
         if isinstance(after, list):
             return self._sequence_edit(before, after)
@@ -86,12 +97,17 @@ class EditWriter:
         first_indexes = {token: index for index, token in reversed(list(enumerate(tokens)))}
         edit: list[Any] = []
         run: list[Any] = []
+        stop = 0
         for part in after:
             token = token_of(part)
-            if run and tokens[run[2] : run[2] + 1] == [token]:
-                run[2] += 1
+            continues_run = bool(run) and tokens[stop : stop + 1] == [token]
+            if continues_run:
+                stop += 1
+                run[-1] = stop
             elif token in first_indexes:
-                run = ["keep", first_indexes[token], first_indexes[token] + 1]
+                start = first_indexes[token]
+                stop = start + 1
+                run = ["keep", start, stop]
                 edit.append(run)
             else:
                 run = []
@@ -101,7 +117,8 @@ class EditWriter:
     def _form(self, value: Any, replaced: Any = None) -> Any:
         """Encode a value: a scalar as itself, and anything else as a tagged list. ``replaced`` is the old value."""
         cls = type(value)
-        if cls is str and type(replaced) is str and len(replaced) >= MIN_PREFIX_CHARS and value.startswith(replaced):
+        replaces_long_string = type(replaced) is str and len(replaced) >= MIN_PREFIX_CHARS
+        if cls is str and replaces_long_string and value.startswith(replaced):
             return ["suffix", len(replaced), value[len(replaced) :]]
         if cls in (type(None), bool, float, str, bytes) or (cls is int and value.bit_length() < 64):
             return value
@@ -136,6 +153,7 @@ def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
 
     An edit deletes the other keys and inserts them again, which reproduces the dict's new order.
     """
+    # ``in`` consumes the iterator up to the match, so a key is found only if it comes after the previous key.
     remaining = iter(before)
     return {key for key in after if key in remaining}
 
@@ -153,8 +171,11 @@ class EditReader:
         if isinstance(before, list):
             parts = []
             for form in edit:
-                is_run = type(form) is list and form[0] == "keep"
-                parts += before[form[1] : form[2]] if is_run else [self._value(form)]
+                match form:
+                    case ["keep", start, stop]:
+                        parts += before[start:stop]
+                    case _:
+                        parts.append(self._value(form))
             return parts
         after = dict(before)
         for key_form, *forms in edit:
@@ -217,7 +238,10 @@ def _with_defaults(cls: Any, attributes: dict[str, Any]) -> dict[str, Any]:
     """Fill in the defaults of fields that were added to the class after the object was recorded."""
     with suppress(Mismatch):
         record = reader_of(cls).type.core
-        for field in record.fields if isinstance(record, Record) else ():
-            if field.name not in attributes and (field.factory or field.default is not msgspec.NODEFAULT):
+        if not isinstance(record, Record):
+            return attributes
+        for field in record.fields:
+            has_default = field.factory or field.default is not msgspec.NODEFAULT
+            if field.name not in attributes and has_default:
                 attributes[field.name] = field.factory() if field.factory else copy(field.default)
     return attributes

@@ -23,6 +23,7 @@ class StepChanges:
 
     def __init__(self, attempt: AttemptContext, watch: ArgumentWatch) -> None:
         self.watch = watch
+        # These are the encoded changes, for ``Entry.changes``. They are empty if nothing has changed.
         self.data = b""
         self._attempt = attempt
 
@@ -31,9 +32,11 @@ class StepChanges:
         return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._attempt.journal.data_bytes)
 
     def record(self, outcome_bytes: int = 0) -> None:
+        """Encode the changes so far into ``data``. ``outcome_bytes`` is the size of the result in the same entry."""
         self.data = self.watch.record(self._room(outcome_bytes))
 
     def finish(self, outcome_bytes: int) -> None:
+        """Mark the step as finished, and encode its changes. Call ``update`` when the job receives the outcome."""
         self.data = self.watch.finish(self._room(outcome_bytes))
 
     def update(self, entry: Entry) -> Entry | None:

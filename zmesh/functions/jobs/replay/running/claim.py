@@ -71,6 +71,7 @@ class Claim:
         self._on_cancel = on_cancel
         self._open_key = store.keys.open + job_id
         self._status_key = store.keys.status + job_id
+        # These two are the last known value and revision of the job's status key.
         self._stored_record = record
         self._stored_revision = revision
         # While a write is waiting for disk space, the job's status shows this message.
@@ -125,6 +126,7 @@ class Claim:
         while writes or not self.is_status_stored:
             if self._lifecycle.is_over:
                 raise asyncio.CancelledError
+
             status = self._status()
             is_status_stored = self.is_cancelled or status == self._stored_record
             changes_format = status.format != self._stored_record.format and not is_status_stored
@@ -136,7 +138,9 @@ class Claim:
                 operations.append(Put(self._status_key, write_record(changed)))
                 if changes_format:
                     operations.append(Put(self._open_key, write_open_record(changed)))
-            txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key), Get(self._status_key)))
+            reads_on_conflict = Get(self._open_key), Get(self._status_key)
+            txn = Txn(tuple(conditions), tuple(operations), reads_on_conflict)
+
             done = await self.stop_on_error(self._transact(txn))
             if done.succeeded:
                 if not is_status_stored:
@@ -145,9 +149,12 @@ class Claim:
                 if changes_format:
                     self.revision = max(self.revision, done.revision)
                 return True
-            stored = item_at(done, 1)
-            self._stored_revision = 0 if stored is None else stored.mod_revision
-            if not self._move_fence(done):
+
+            # One of the two keys has changed. Try again with their new revisions, if the job is still this worker's.
+            stored_status = item_at(done, 1)
+            self._stored_revision = 0 if stored_status is None else stored_status.mod_revision
+            is_still_owner = self._refresh_revision(done)
+            if not is_still_owner:
                 self.note_lost()
             elif self.is_cancelled != was_cancelled:
                 return False
@@ -181,7 +188,7 @@ class Claim:
 
     async def settle(self, *writes: Operation) -> TxnDone | None:
         """End the claim with these writes. Returns None if the claim had already ended, or the job was cancelled."""
-        return await self._settle(writes, Delete(self._open_key))
+        return await self._end_claim(writes, Delete(self._open_key))
 
     async def requeue(self, record: JobRecord, *writes: Operation) -> None:
         """Release the job for its next attempt. If the job was cancelled, remove it from the queue instead."""
@@ -190,7 +197,7 @@ class Claim:
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
         """Release the job to another worker. A cancelled job is released too, so that its cleanup code can run."""
         cleanup = replace(record, state=JobState.CANCELLED)
-        await self._settle((*self._open_writes(record), *writes), Put(self._open_key, write_open_record(cleanup)))
+        await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, write_open_record(cleanup)))
 
     def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
@@ -199,24 +206,24 @@ class Claim:
         """Delete the chunks of any large values that were only partly written to the store."""
         await self._writer.aclose()
 
-    async def _settle(self, writes: tuple[Operation, ...], if_cancelled: Operation) -> TxnDone | None:
+    async def _end_claim(self, writes: tuple[Operation, ...], if_cancelled: Operation) -> TxnDone | None:
+        """Commit the claim's last transaction: ``writes``, or only ``if_cancelled`` if the job was cancelled."""
         while not self.is_settled:
             is_cancelled = self.is_cancelled
             fence = unchanged(self._open_key, self.revision)
-            done = await self._transact(
-                Txn((fence,), (if_cancelled,) if is_cancelled else writes, (Get(self._open_key),))
-            )
+            operations = (if_cancelled,) if is_cancelled else writes
+            done = await self._transact(Txn((fence,), operations, (Get(self._open_key),)))
             if done.succeeded:
                 self.is_settled = True
                 self._store.record_revision(done.revision)
                 return None if is_cancelled else done
-            if not self._move_fence(done):
+            if not self._refresh_revision(done):
                 self.is_settled = True
         return None
 
     # -- using the store -----------------------------------------------------------------------------------------------
 
-    def _move_fence(self, failed: TxnDone) -> bool:
+    def _refresh_revision(self, failed: TxnDone) -> bool:
         """Update ``revision`` from the reply to a failed transaction. Returns False if this worker has lost the job."""
         entry = item_at(failed, 0)
         record = None if entry is None else read_record(entry.value)

@@ -31,6 +31,7 @@ class JobSlot:
         self._lifecycle = lifecycle
         self._on_idle = on_idle
         self._holders = 0
+        # These count the job's threads, and those of them that only wait, for example for a child job.
         self._threads = 0
         self._waiting_threads = 0
         self._is_closed = False
@@ -44,7 +45,9 @@ class JobSlot:
 
     @property
     def has_busy_threads(self) -> bool:
-        return self._threads > (0 if self._is_closed else self._waiting_threads)
+        if self._is_closed:
+            return self._threads > 0
+        return self._threads > self._waiting_threads
 
     def hold(self) -> None:
         self._holders += 1
@@ -55,6 +58,7 @@ class JobSlot:
             self._leave_if_idle()
 
     def thread_began(self) -> Callable[[], None]:
+        """Count a new thread of the job. Returns the function to call when the thread ends."""
         self._threads += 1
         return self._thread_ended
 

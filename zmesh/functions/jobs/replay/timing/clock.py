@@ -65,6 +65,12 @@ class ScopeClock:
 
     During a replay, the clock jumps to the times in the history. Afterwards, the clock advances in real time. Each call
     of ``now`` returns a higher value than the last.
+
+    The clock's mode decides what ``on_due`` does with a wakeup:
+
+    - Live (not ``is_replaying``): queue it, and fire it between two deliveries of results. ``log`` records the order.
+    - Exact replay (``is_exact``): leave it to the ``Driver``, which fires it at its recorded place.
+    - Approximate replay: fire it, unless it could time out a replayed step. The ``Driver`` also fires timers early.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -90,15 +96,17 @@ class ScopeClock:
         self._wakeups: dict[WakeupSource, list[Wakeup]] = {}
         self._prune_at = MAX_SOURCES
 
+        # In live mode, these wakeups are due, and wait for ``_count_down`` to fire them.
         self._due: list[Wakeup] = []
-        self._is_settling = False
+        self._is_counting_down = False
+        # This is true while a result waits in ``make_room`` for the countdown to end.
         self._is_outcome_waiting = False
 
-        # During a replay, new timers wait in this list until ``_date_timers`` computes their deadlines.
-        self._undated: list[Wakeup] = []
+        # During a replay, new timers wait in this list until ``_assign_deadlines`` computes their deadlines.
+        self._new_timers: list[Wakeup] = []
         # This heap holds the timers that a replay fires by deadline, instead of in a recorded order.
         self._timers: list[tuple[int, int, Wakeup]] = []
-        self._numbers = count()
+        self._tiebreakers = count()
 
     def now(self) -> int:
         real_us = 0 if self.is_replaying else int((self._loop.time() - self._origin) * MICROSECONDS)
@@ -110,13 +118,15 @@ class ScopeClock:
     def add(self, wakeup: Wakeup) -> None:
         """Register a timer or thread. The caller must call ``on_due`` when the timer expires or the thread returns."""
         if len(self._wakeups) > self._prune_at:
+            # ``pending`` also removes the sources that have no pending wakeups.
             self._prune_at = MAX_SOURCES + 2 * len(self.pending())
         self._wakeups[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
         if self.is_replaying and wakeup.source.function != THREAD:
-            self._undated.append(wakeup)
+            self._new_timers.append(wakeup)
         self.note_change()
 
     def pending_of(self, source: WakeupSource) -> list[Wakeup]:
+        """Return the pending wakeups of ``source``. If there are none, forget the source."""
         pending = [wakeup for wakeup in self._wakeups.get(source, ()) if wakeup.is_pending]
         if not pending:
             self._wakeups.pop(source, None)
@@ -127,6 +137,7 @@ class ScopeClock:
 
     @property
     def has_pending(self) -> bool:
+        # The loop ends, because ``pending_of`` removes each source that has no pending wakeups.
         while self._wakeups:
             if self.pending_of(next(reversed(self._wakeups))):
                 return True
@@ -148,7 +159,7 @@ class ScopeClock:
             self.fire(wakeup)
         elif not self.is_replaying:
             self._due.append(wakeup)
-            self._settle(0)
+            self._start_countdown(0)
         elif self.is_exact:
             self.note_change()
         elif wakeup.source.function in (SLEEP, THREAD, CALLBACK) or not self.has_waiting_operations:
@@ -164,16 +175,16 @@ class ScopeClock:
         """
         self._is_outcome_waiting = True
         try:
-            while self._is_settling:  # noqa: ASYNC110  # this ends within a few event loop iterations
+            while self._is_counting_down:  # noqa: ASYNC110  # this ends within a few event loop iterations
                 await asyncio.sleep(0)
         finally:
             self._is_outcome_waiting = False
             if self.has_pending:
-                self._settle(SETTLE_TICKS)
+                self._start_countdown(SETTLE_TICKS)
 
-    def _settle(self, ticks: int) -> None:
-        if not self._is_settling:
-            self._is_settling = True
+    def _start_countdown(self, ticks: int) -> None:
+        if not self._is_counting_down:
+            self._is_counting_down = True
             self._loop.call_soon(self._count_down, ticks, False)
 
     def _count_down(self, ticks: int, has_fired: bool) -> None:
@@ -184,7 +195,7 @@ class ScopeClock:
             self._fire_due()
             self._loop.call_soon(self._count_down, SETTLE_TICKS if self.has_operations else 0, True)
         else:
-            self._is_settling = False
+            self._is_counting_down = False
 
     def _fire_due(self) -> None:
         wakeups = [wakeup for wakeup in dict.fromkeys(self._due[:MAX_SOURCES]) if wakeup.is_pending]
@@ -209,12 +220,12 @@ class ScopeClock:
         """
         if not self.is_exact:
             return False
-        self._date_timers(self._last_us)
+        self._assign_deadlines(self._last_us)
         self.is_exact = False
         pending = self.pending()
         for wakeup in pending:
             if wakeup.source.function != THREAD:
-                heappush(self._timers, (wakeup.due_us, next(self._numbers), wakeup))
+                heappush(self._timers, (wakeup.due_us, next(self._tiebreakers), wakeup))
             if wakeup.is_due:
                 self.on_due(wakeup)
         return bool(pending)
@@ -222,7 +233,7 @@ class ScopeClock:
     def end_replay(self) -> None:
         """Switch back to real time. Each timer keeps the delay that it had left at the end of the history."""
         if self.is_replaying:
-            self._date_timers(self._last_us)
+            self._assign_deadlines(self._last_us)
             self._timers.clear()
             self.is_replaying = False
             self.is_exact = False
@@ -236,11 +247,11 @@ class ScopeClock:
 
         The replay calls this when the job starts an operation, and passes the operation's recorded start time.
         """
-        self._date_timers(max(time_us, self._last_us))
+        self._assign_deadlines(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
         """Advance the replay's clock to the next timer, and fire it. Returns False if none is due by ``until_us``."""
-        self._date_timers(self._last_us)
+        self._assign_deadlines(self._last_us)
         while self._timers and self._timers[0][0] <= until_us:
             due_us, _, timer = heappop(self._timers)
             if timer.is_pending:
@@ -254,38 +265,38 @@ class ScopeClock:
 
         ``ANY_SOURCE`` is a wildcard that matches everything that is due by ``until_us``.
         """
-        self._date_timers(self._last_us)
-        wanted = (
-            wakeup
-            for wakeup in self.pending()
-            if wakeup.can_fire and (wakeup.source in sources or (ANY_SOURCE in sources and wakeup.due_us <= until_us))
-        )
+        self._assign_deadlines(self._last_us)
+        wanted = []
+        for wakeup in self.pending():
+            matches_wildcard = ANY_SOURCE in sources and wakeup.due_us <= until_us
+            if wakeup.can_fire and (wakeup.source in sources or matches_wildcard):
+                wanted.append(wakeup)
         return min(wanted, key=lambda wakeup: wakeup.due_us, default=None)
 
     def move_to(self, time_us: int) -> None:
-        self._date_timers(self._last_us)
+        self._assign_deadlines(self._last_us)
         self._last_us = max(self._last_us, time_us)
 
     def restart_at(self, time_us: int) -> None:
         """Advance the clock to ``time_us``, and restart each pending timer with its full delay."""
-        self._undated = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
+        self._new_timers = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
         self._timers.clear()
         self._last_us = max(self._last_us, time_us)
-        self._date_timers(self._last_us)
+        self._assign_deadlines(self._last_us)
 
     def seconds_until(self, time_us: int) -> float:
         """Estimate how many seconds the job's code may need to reach the clock time ``time_us``.
 
         The estimate is the time difference or the job's longest pending ``sleep``, whichever is greater.
         """
-        timers = [*self._undated, *(timer for _, _, timer in self._timers)]
+        timers = [*self._new_timers, *(timer for _, _, timer in self._timers)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS
 
-    def _date_timers(self, set_at_us: int) -> None:
+    def _assign_deadlines(self, set_at_us: int) -> None:
         """Compute the deadlines of the replay's new timers, as if they had been set at ``set_at_us``."""
-        for timer in self._undated:
+        for timer in self._new_timers:
             timer.due_us = set_at_us + timer.delay_us
             if timer.is_alone or not self.is_exact:
-                heappush(self._timers, (timer.due_us, next(self._numbers), timer))
-        self._undated.clear()
+                heappush(self._timers, (timer.due_us, next(self._tiebreakers), timer))
+        self._new_timers.clear()

@@ -27,6 +27,7 @@ class Deadline:
     def __init__(self, runtime: NodeRuntime, wall_ms: int, *, is_from_history: bool) -> None:
         self._runtime = runtime
         self._wall_ms = wall_ms
+        # ``offset_ms()`` is the sum of all changes to the system clock. The deadline moves as much as that sum does.
         self._offset_ms = None if is_from_history else runtime.clock_steps.offset_ms()
         self.stored_ms = wall_ms  # The job's history has this time.
 

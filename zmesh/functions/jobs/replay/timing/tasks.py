@@ -1,7 +1,12 @@
 """Tracks the asyncio tasks, timers and threads that a job's code starts.
 
+A replay must recognize each task of an earlier attempt, and repeat the order in which timers and threads woke it. So
+each task gets a reproducible id (``ScopeTask``), and each timer or thread is reported to the ``ScopeClock``.
+
 A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so ``PatchedLoop`` wraps some
 methods of the event loop while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
+``internals.asyncio_frames`` tells them apart. It returns None for a call that must not be intercepted, and otherwise
+the frames of the asyncio functions, such as ``sleep``, through which the job has made the call.
 """
 
 from __future__ import annotations
@@ -59,7 +64,9 @@ class TaskTree:
         ``source`` describes that point: a task, and how many operations the task had started by then.
         """
         task = self.running.get(source.task)
-        return source.task in self.ended if task is None else task.operations > source.operations
+        if task is None:
+            return source.task in self.ended
+        return task.operations > source.operations
 
 
 class ScopeTask:
@@ -240,13 +247,17 @@ class LoopHooks:
     # -- tasks and futures ---------------------------------------------------------------------------------------------
 
     def __call__(self, _loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        """Create a task. The event loop calls this object as its task factory."""
         parent = JOB_TASK.get()
-        frames = None if parent is None or not isinstance(coroutine, CoroutineType) else internals.asyncio_frames()
-        if parent is None or frames is None:
+        if parent is None or not isinstance(coroutine, CoroutineType):
             return self._plain_task(coroutine, options)
+        frames = internals.asyncio_frames()
+        if frames is None:
+            return self._plain_task(coroutine, options)
+
         if coroutine not in self._created_early and coroutine.__name__ != internals.AWAITABLE_WRAPPER:
-            for each in internals.arguments_of_as_completed(frames):
-                self._created_early[each] = self._job_task(parent, each, options | {"context": copy_context()})
+            for sibling in internals.arguments_of_as_completed(frames):
+                self._created_early[sibling] = self._job_task(parent, sibling, options | {"context": copy_context()})
         return self._created_early.pop(coroutine, None) or self._job_task(parent, coroutine, options)
 
     def _plain_task(self, coroutine: Any, options: dict[str, Any]) -> Any:
@@ -270,9 +281,12 @@ class LoopHooks:
     def create_future(self) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else internals.asyncio_frames()
+        if task is None or not frames:
+            return self._create_future()
         # Libraries use ``Event`` and ``Condition`` to wait for I/O, so these two get a plain future. With a
         # ``_StableFuture``, ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
-        if task is None or not frames or not (function := internals.future_function(frames[-1])):
+        function = internals.future_function(frames[-1])
+        if not function:
             return self._create_future()
         return _StableFuture(self._loop, task, function)
 
@@ -291,6 +305,7 @@ class LoopHooks:
         return self._timer(frames, delay, partial(callback, *args), context)
 
     def _timer(self, frames: list[FrameType], delay_s: float, call: Callable[[], object], context: Any) -> Any:
+        """Set a timer for the job's code. If its order may matter, the ``ScopeClock`` decides when it fires."""
         task = cast("ScopeTask", JOB_TASK.get())
         clock = task.tree.clock
         function = internals.timer_function(frames[-1]) if frames else CALLBACK
@@ -307,16 +322,24 @@ class LoopHooks:
     def run_in_executor(self, submit: Callable[..., Any], executor: Any, func: Any, *args: object) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else internals.asyncio_frames(depth=3)
-        if frames is not None and executor is None:
+        if task is None or frames is None:
+            return submit(executor, func, *args)
+
+        if executor is None:
             # Wrap ``func`` in a function that is named after the job, so that ``task_stack`` can recognize the job's
             # thread by its stack. ``task_stack`` expects this to be the innermost wrapper.
             func = partial(labelled(run_call), func)
-        if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
+        if executor is None or type(executor) is ThreadPoolExecutor:
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
         inner = submit(executor, func, *args)
-        if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
-            return inner
+
+        # With ``asyncio.to_thread``, which shows in ``frames``, the task waits for the thread at once. If the job does
+        # nothing else meanwhile, there is no order to record.
         clock = task.tree.clock
+        if clock.is_closed or (frames and task.tree.is_sequential):
+            return inner
+
+        # The job gets a second future, so that the clock decides when the job sees the thread's outcome.
         outer = _StableFuture(self._loop, task, THREAD)
         wakeup = Wakeup(task.source(THREAD), 0, partial(_copy_outcome, inner, outer))
         wakeup.handle = outer
