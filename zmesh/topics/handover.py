@@ -170,7 +170,7 @@ class Handover:
             await self._subscribe()
 
     def is_repeat(self, message: ReceivedMessage) -> bool:
-        """Whether the predecessor has handled or returned another copy of this event."""
+        """Whether the predecessor has handled or returned another copy of this event. A match is used up."""
         if not self.repeats:
             return False
         content, timestamp = _fingerprint(message)
@@ -206,24 +206,30 @@ class Handover:
             return Remainder()
         if step is HandoverStep.RELEASE:
             return await self._release(timeout_s)
-        if step is HandoverStep.PAUSE and follows_state(self.subscription):
-            return await self._stop_following(timeout_s)
         if step is HandoverStep.PAUSE:
+            if follows_state(self.subscription):
+                return await self._stop_following(timeout_s)
             self._pause()
-        else:
-            await self._subscribe()
+            return Remainder()
+        # ``RESUME`` subscribes too, because a predecessor whose successor has died may have unsubscribed already.
+        await self._subscribe()
         if step is HandoverStep.RESUME:
-            self.handled = None
-            self._set_leaving(is_on=False)
-            self.repeats = {}
-            for content, timestamp in remainder.repeats:
-                self.repeats.setdefault(content, []).append(timestamp)
-            self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
+            self._take_over(remainder)
         return Remainder()
+
+    def _take_over(self, remainder: Remainder) -> None:
+        """Become the active subscriber, beginning with the returned events that match this subscription."""
+        self.handled = None
+        self._set_leaving(is_on=False)
+        self.repeats = {}
+        for content, timestamp in remainder.repeats:
+            self.repeats.setdefault(content, []).append(timestamp)
+        self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
 
     def resume(self, events: list[WaitingEvent]) -> None:
         """Handle these events, and then those that wait in the mailbox."""
         if self.kept is not None and self._is_subscribed:
+            # This subscriber has paused, but no successor has taken over. It handles the events that it has set aside.
             events = list(self.kept.values())
             self.kept = None
         messages = [event.message() for event in events]
@@ -232,7 +238,7 @@ class Handover:
             # retained values.
             own = self._mailbox.take_waiting()
             received = set(map(_fingerprint, own))
-            messages = [*(each for each in messages if _fingerprint(each) not in received), *own]
+            messages = [*(message for message in messages if _fingerprint(message) not in received), *own]
         self._mailbox.resume(messages)
 
     async def _subscribe(self) -> None:
@@ -254,7 +260,8 @@ class Handover:
         runtime = self._node.plane.runtime
         if self._pause_timer is not None:
             self._pause_timer.cancel()
-        kept = self.kept = self.kept or {}
+        self.kept = self.kept or {}
+        kept = self.kept
         deadline = runtime.clock() + timeout_s
         mailbox = self._mailbox
         while (mailbox.running or mailbox.backlog) and runtime.clock() < deadline:  # noqa: ASYNC110 - no event marks that
@@ -278,12 +285,13 @@ class Handover:
             self._node.agent_manager.announce(self._agent.agent_id)
 
     async def _release(self, timeout_s: float) -> Remainder:
+        """Perform ``RELEASE``: take the waiting events from the mailbox, and let the running and durable ones end."""
         if self.subscription.queue is None:
             await self._unsubscribe()
         if follows_state(self.subscription):
             self.kept = {}  # The successor has these events.
             return Remainder()
-        waiting = [each for each in self._mailbox.take_waiting() if each.group and not self.is_repeat(each)]
+        waiting = [message for message in self._mailbox.take_waiting() if message.group and not self.is_repeat(message)]
         events = list(map(WaitingEvent.of, waiting))
         self.resume([])
         try:
@@ -302,14 +310,16 @@ class Handover:
         timeout, up to a total of ``MAX_DURABLE_S``.
         """
         clock = self._node.plane.runtime.clock
-        began = busy_at = progress_at = clock()
+        busy_at = progress_at = clock()
+        final_deadline = busy_at + max(timeout_s, MAX_DURABLE_S)
         delivered = self._mailbox.delivered
-        while clock() < min(busy_at + IDLE_S, progress_at + timeout_s, began + max(timeout_s, MAX_DURABLE_S)):
+        while clock() < min(busy_at + IDLE_S, progress_at + timeout_s, final_deadline):
             handled = len(self.handled or ())
             await asyncio.sleep(POLL_S)
             inbox = self._node.agent_manager.durable.inbox
             is_arriving = inbox is not None and inbox.is_storing_for(self._agent.agent_id)
-            if is_arriving or self._mailbox.running or self._mailbox.backlog or self._mailbox.delivered != delivered:
+            has_work = is_arriving or self._mailbox.running or self._mailbox.backlog
+            if has_work or self._mailbox.delivered != delivered:
                 busy_at = clock()
                 delivered = self._mailbox.delivered
             if len(self.handled or ()) > handled:

@@ -84,12 +84,17 @@ class LocalTopics:
 
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
         agent = self._reference.agent
-        # This hot path saves the five calls of ``caller``. The agent checks the thread itself.
+        # ``caller()`` finds the agent to publish from. Outside a served call, that is ``agent``, so this hot path saves
+        # the five calls. The agent checks the thread itself.
         if options is PLAIN and agent is not None and SERVING.get() is None:
-            if not key and agent.publish_at_once(topic, payload, _PACKED):
+            was_published = not key and agent.publish_at_once(topic, payload, _PACKED)
+            if was_published:
                 return _PUBLISHED
             return agent.publish(topic, payload, key=key, encoding=_PACKED)
-        if options is PLAIN or (options is RETAIN and _retained_of(self._reference.node()).writer.is_retaining(topic)):
+
+        # A topic that is already retaining keeps every message, so the option needs no further work.
+        is_retained_anyway = options is RETAIN and _retained_of(self._reference.node()).writer.is_retaining(topic)
+        if options is PLAIN or is_retained_anyway:
             return self._reference.caller().publish(topic, payload, key=key, encoding=_PACKED)
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
@@ -104,11 +109,15 @@ class LocalTopics:
         """
         agent = self._reference.agent
         node = self._reference.node()
-        if batch.options != PLAIN or agent is None or SERVING.get() is not None or node.plane.runtime.tracing.is_on:
+        if batch.options != PLAIN or agent is None:
+            return False
+        is_in_served_call = SERVING.get() is not None
+        if is_in_served_call or node.plane.runtime.tracing.is_on:
             return False
         publish_at_once = node.agent_manager.groups.publish_at_once
         for index, event in enumerate(batch.events):
-            if event.key or publish_at_once(agent.agent_id, batch.topic, event.payload, _PACKED) is None:
+            receipt = None if event.key else publish_at_once(agent.agent_id, batch.topic, event.payload, _PACKED)
+            if receipt is None:
                 del batch.events[:index]
                 return False
         return True
@@ -186,6 +195,7 @@ class LocalTopics:
                     raise NotJoined(f"the subscription to {options.topic!r} has ended: its node has left the mesh")
                 yield reader.batch_from(message, is_alone=is_on_demand or message.is_durable)
                 if message.is_durable:
+                    # By taking the first empty batch, the subscriber acknowledges the event.
                     yield EventBatch()
                     mailbox.reader.reply(message, b"")
                     for _ in range(ACKNOWLEDGEMENT_BATCHES - 1):
@@ -273,7 +283,8 @@ async def join(
     # A loop has no function name, so build one from its command and its pattern. A client older than 0.8 sends no
     # command, and is identified by the name of its script.
     script, _, _ = options.program.partition("[")
-    if command := options.command or script:
+    command = options.command or script
+    if command:
         function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
     await node.agent_manager.recipients.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
@@ -313,6 +324,7 @@ class MailboxReader:
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
+        # This many of the mailbox's messages have been taken, which is compared with ``_Gap.position``.
         self._taken = 0
         self._gaps: deque[_Gap] = deque()
 
@@ -332,6 +344,7 @@ class MailboxReader:
                 return cast("ReceivedMessage | None", message)
 
     def batch_from(self, first: ReceivedMessage, *, is_alone: bool) -> EventBatch:
+        """Build a batch with the gaps before ``first``, that message, and unless ``is_alone``, the waiting ones."""
         result = EventBatch()
         while self._gaps and self._gaps[0].position < self._taken:
             gap = self._gaps.popleft().missed
@@ -345,10 +358,15 @@ class MailboxReader:
     def _add_waiting(self, result: EventBatch, room_bytes: int) -> None:
         """Take whole frames up to the next gap, which is several times faster than reading each message."""
         backlog = self._mailbox.backlog
-        while backlog and room_bytes > 0 and not (self._gaps and self._gaps[0].position <= self._taken):
+        while backlog and room_bytes > 0:
+            is_at_gap = self._gaps and self._gaps[0].position <= self._taken
+            if is_at_gap:
+                return
             batch = backlog.first()
             if batch.reply_to is not None:
+                # Such messages, durable ones for example, need a reply, and so are read one by one.
                 return
+
             count = batch.left
             messages = list(batch.messages)
             backlog.remove(batch)
@@ -356,13 +374,17 @@ class MailboxReader:
             backlog.stop_counting(batch, count)
             self._taken += count
             room_bytes -= count * batch.credit_bytes
+
+            # Messages without a topic, such as broadcasts, are dropped.
             topic = messages[0].group if messages else None
             if topic is not None and messages[0].retained:
                 # Unlike the messages of a frame, retained ones differ in their topics, publishers and times.
                 for message in messages:
-                    _add_event(result, message, "")
+                    _add_event(result, message, durable_id="")
             elif topic is not None:
-                result.events += [(topic, each.payload, each.encoding, each.key, False, "") for each in messages]
+                result.events += [
+                    (topic, message.payload, message.encoding, message.key, False, "") for message in messages
+                ]
                 first = messages[0]
                 result.sources.append((len(messages), first.sender_node or "", first.timestamp, first.classes))
 

@@ -114,7 +114,7 @@ class Topic(Generic[T]):
         self._backend = backend
         self._is_pattern = is_pattern(name)
         # The header lists the classes of the topic's type (``class_names.py``). It is computed at the first
-        # publication, when the program has defined its classes.
+        # publication, when the program has defined its classes. It is None until then, and "" if none is needed.
         self._header: str | None = None
         try:
             self._reader = reader_of(kind)
@@ -152,11 +152,13 @@ class Topic(Generic[T]):
             MessageTooLarge: The serialized value exceeds ``max_message_bytes``.
         """
         if self._is_pattern:
-            checked_group_name(self.name)
+            checked_group_name(self.name)  # This raises the error for a name with wildcards.
         if key != "":
             checked_key(key)
         options = RETAIN if retain else PLAIN
-        if durable or sealed or ttl_s is not None or self._header != "":
+        has_other_options = durable or sealed or ttl_s is not None
+        may_need_header = self._header != ""
+        if has_other_options or may_need_header:
             options = self._options(value, retain, durable, sealed, ttl_s)
         # If the caller is itself reading this topic, tell the node which subscription it reads.
         reading = _READING.get()
@@ -203,7 +205,7 @@ class Topic(Generic[T]):
             if type(reader.quickly(payload)) is type(value):
                 return payload
         except (*UNWRITABLE, *UNREADABLE):
-            pass
+            pass  # The slower serializer below either succeeds, or explains the mismatch.
         try:
             payload = reader.writer.write(value)
             _check_class(reader.type, value, reader.read(payload))
@@ -267,7 +269,7 @@ def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
     if isinstance(value, (type(decoded), dict, list, tuple)):
         return
     members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
-    if any(isinstance(each.core, graph.Record) and each.is_class_of(decoded) for each in members):
+    if any(isinstance(member.core, graph.Record) and member.is_class_of(decoded) for member in members):
         raise Mismatch("", f"got `{type(value).__name__}`")
 
 
@@ -294,12 +296,19 @@ class Subscription(Generic[T]):
         self._stream: BatchStream | None = None
         # Each event is paired with its entry of ``EventBatch.sources``.
         self._events: deque[tuple[EncodedEvent, tuple[int, str, int, str]]] = deque()
+        # The subscription's agent on the node. It is 0 until the node has named it.
         self._agent_id = 0
+        # If the current batch is not finished by this time, the node gets a progress report.
         self._report_at = inf
+        # A durable event could not be decoded. The node is told before the next batch is requested.
         self._rejection: EventRejection | None = None
-        self._starts = 0
+        # This exceeds 1 once the subscription has resumed after a restart or change of its node.
+        self._times_subscribed = 0
+        # The next event gets ``after_gap``.
         self._has_gap = False
+        # The last returned event was durable, and the node does not know yet that it is finished.
         self._owes_acknowledgement = False
+        # A task or thread is inside ``_fetch``.
         self._is_waiting = False
         self._is_closed = False
 
@@ -334,7 +343,7 @@ class Subscription(Generic[T]):
 
     async def __aenter__(self) -> Self:
         try:
-            while not (self._starts or self._is_closed):
+            while not (self._times_subscribed or self._is_closed):
                 await self._fetch(inf)
         except BaseException:
             await self.close()
@@ -344,10 +353,11 @@ class Subscription(Generic[T]):
     async def __aexit__(self, error_type: object, *_: object) -> None:
         try:
             if error_type is None and self._owes_acknowledgement:
-                self._opened().keep_empty_batches()
+                # Acknowledge the last event, but leave the final empty batch, which would ask for another event.
+                self._ensure_stream().keep_empty_batches()
                 with suppress(TimeoutError, NetworkError):
                     for _batch in range(ACKNOWLEDGEMENT_BATCHES - 1):
-                        await self._opened().receive(ACKNOWLEDGE_TIMEOUT_S)
+                        await self._ensure_stream().receive(ACKNOWLEDGE_TIMEOUT_S)
         finally:
             await self.close()
 
@@ -391,7 +401,7 @@ class Subscription(Generic[T]):
 
     async def _wait(self, timeout_s: float | None) -> Event[T] | None:
         """Wait for the next event. Returns None if the subscription is closed. Raises ``TimeoutError``."""
-        deadline = inf if timeout_s is None or self._is_closed else self._opened().clock() + timeout_s
+        deadline = inf if timeout_s is None or self._is_closed else self._ensure_stream().clock() + timeout_s
         while not self._is_closed:
             if self._events:
                 await self._report_progress()
@@ -407,29 +417,31 @@ class Subscription(Generic[T]):
         try:
             await self._backend.report_progress(self._agent_id)
         finally:
-            self._report_at = self._opened().clock() + PROGRESS_INTERVAL_S
+            self._report_at = self._ensure_stream().clock() + PROGRESS_INTERVAL_S
 
-    def _opened(self) -> BatchStream:
+    def _ensure_stream(self) -> BatchStream:
         if self._stream is None:
             self._stream = self._backend.subscribe(self._options)
         return self._stream
 
     async def _fetch(self, deadline: float) -> None:
+        """Receive the next batch and buffer its events. Asking for it acknowledges the previous durable event."""
         if self._is_waiting:
             raise UsageError(
                 f"another task or thread is reading this subscription to {self._options.topic!r}: give each its own "
                 "subscription, with the same queue= if they share the events"
             )
-        stream = self._opened()
+        stream = self._ensure_stream()
         self._owes_acknowledgement = False
         try:
             self._is_waiting = True
             if self._rejection is not None:
                 await self._backend.reject(self._rejection)
                 self._rejection = None
-            batch = await stream.receive(None if deadline == inf else max(0.0, deadline - stream.clock()))
+            timeout_s = None if deadline == inf else max(0.0, deadline - stream.clock())
+            batch = await stream.receive(timeout_s)
         except JournalError as error:
-            if not self._starts or error.case != "no_journal":
+            if not self._times_subscribed or error.case != "no_journal":
                 raise
             # The client has fallen back on a node of its own, so the subscription keeps waiting for the zmesh-node.
             self._stream = None
@@ -443,20 +455,24 @@ class Subscription(Generic[T]):
         self._buffer_events(batch)
         if batch.is_first:
             self._agent_id = batch.agent_id
-            self._starts += 1
-            if self._starts > 1:
+            self._times_subscribed += 1
+            if self._times_subscribed > 1:
                 self._has_gap = True
                 self._warn("has resumed after its node restarted or changed: events published meanwhile may be missing")
         if batch.events and not self._options.newest:
             _READING.set(_Reading(self._options.topic, self._agent_id))
         if batch.missed:
-            self.missed += batch.missed
-            self._has_gap = True
-            too_slow = (
-                "because it was read too slowly or the network was interrupted: subscribe with newest=True to skip old "
-                "events, or with its own queue= to get every one, and publish with durable=True for outages"
-            )
-            self._warn(f"has missed {batch.missed:,} events, {FORBIDDEN_GAP if batch.was_forbidden else too_slow}")
+            self._record_gap(batch)
+
+    def _record_gap(self, batch: EventBatch) -> None:
+        self.missed += batch.missed
+        self._has_gap = True
+        too_slow = (
+            "because it was read too slowly or the network was interrupted: subscribe with newest=True to skip old "
+            "events, or with its own queue= to get every one, and publish with durable=True for outages"
+        )
+        reason = FORBIDDEN_GAP if batch.was_forbidden else too_slow
+        self._warn(f"has missed {batch.missed:,} events, {reason}")
 
     def _buffer_events(self, batch: EventBatch) -> None:
         """Queue each event of a batch together with its source."""

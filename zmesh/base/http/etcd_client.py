@@ -106,7 +106,11 @@ class EtcdClient:
     def __init__(
         self, address: EtcdAddress, clock: Callable[[], float], if_silent: str = "", least_wait_s: float = 0.0
     ) -> None:
-        """``if_silent`` is appended to the errors of requests that may have taken effect."""
+        """Create the client without connecting.
+
+        ``if_silent`` is appended to the errors of requests that may have taken effect. ``least_wait_s`` is a lower
+        limit for the usual timeout of an attempt, and for the wait for an election.
+        """
         self._if_silent = if_silent
         self._least_wait_s = least_wait_s
         self._address = address
@@ -175,15 +179,20 @@ class EtcdClient:
         began_at = loop.time()
         is_queued = True
 
-        def remaining_s() -> float:
-            """The time left. With a ``DefaultTimeout``, progress on this path moves the deadline."""
+        def restart_after_progress() -> None:
+            """While a request is queued, its ``DefaultTimeout`` restarts whenever others on its path make progress."""
             nonlocal began_at
-            progress_at = NEVER
+            if is_queued and isinstance(timeout_s, DefaultTimeout):
+                began_at = max(began_at, self._transferred_at.get(path, NEVER), self._finished_at.get(path, NEVER))
+
+        def remaining_s() -> float:
+            restart_after_progress()
+            counted_from = began_at
             if isinstance(timeout_s, DefaultTimeout):
-                progress_at = self._transferred_at.get(path, NEVER)
-                if is_queued:
-                    began_at = max(began_at, progress_at, self._finished_at.get(path, NEVER))
-            deadline = max(began_at, min(progress_at, began_at + MAX_TRANSFER_S)) + timeout_s
+                # A large transfer postpones the deadline, by at most ``MAX_TRANSFER_S``.
+                transferred_at = min(self._transferred_at.get(path, NEVER), began_at + MAX_TRANSFER_S)
+                counted_from = max(began_at, transferred_at)
+            deadline = counted_from + timeout_s
             if is_queued:
                 # A request that left the queue just before its deadline would only cost a connection.
                 return deadline - loop.time() - attempt_s
@@ -192,7 +201,7 @@ class EtcdClient:
         slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
         try:
             async with sliding_timeout(remaining_s), slots:
-                remaining_s()  # This records the progress that has freed the slot.
+                restart_after_progress()  # This records the progress that has freed the slot.
                 is_queued = False
                 return await self._ask_all(path, request, attempt_s, reasons)
         except TimeoutError:
@@ -219,7 +228,8 @@ class EtcdClient:
             except MemberUnavailable as error:
                 reasons[endpoint] = error
             self.give_up(endpoint)
-            if attempts % len(self._address.endpoints) == 0:
+            is_round_complete = attempts % len(self._address.endpoints) == 0
+            if is_round_complete:
                 self.check_usable(reasons)
                 self._check_leader(reasons)
                 await asyncio.sleep(RETRY.pause_s(rounds))
@@ -301,7 +311,7 @@ class EtcdClient:
         while self._error is None and self._clock() < until:
             await asyncio.sleep(ATTEMPT_S / 4)
             with suppress(MemberUnavailable):
-                await self._check(endpoint, ATTEMPT_S / 4)
+                await self._check_alive(endpoint, ATTEMPT_S / 4)
                 postpone()
 
     async def post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
@@ -419,7 +429,7 @@ class EtcdClient:
 
     async def stream(self, endpoint: str, path: str, request: msgspec.Struct) -> AsyncGenerator[bytes, None]:
         """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
-        rest = b""
+        partial_line = b""
         response = None
         try:
             async with self._slots[path], asyncio.timeout(self._attempt_s):
@@ -433,7 +443,7 @@ class EtcdClient:
                 self._streams[response.content] = None
                 _enable_keepalive(response)
                 while data := await self._read_more(endpoint, response.content):
-                    *lines, rest = (rest + data).split(b"\n")
+                    *lines, partial_line = (partial_line + data).split(b"\n")
                     for line in lines:
                         yield line
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
@@ -467,9 +477,9 @@ class EtcdClient:
                 async with asyncio.timeout(QUIET_S):
                     return await content.readany()
             except TimeoutError:
-                await self._check(endpoint)
+                await self._check_alive(endpoint)
 
-    async def _check(self, endpoint: str, recent_s: float = QUIET_S) -> None:
+    async def _check_alive(self, endpoint: str, recent_s: float = QUIET_S) -> None:
         """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
         if self._clock() - self._answered_at.get(endpoint, 0.0) <= recent_s:
             return

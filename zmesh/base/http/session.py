@@ -50,6 +50,7 @@ class HttpSession:
         self._reload_changed_files()
         # aiohttp warns about large bodies of type bytes.
         data = BytesIO(body) if body else None
+        # True selects aiohttp's default, for a session without TLS.
         tls = self._context or True
         return await self._session.request(method, url, params=query, data=data, headers=headers, ssl=tls)
 

@@ -118,10 +118,14 @@ def encrypted_line(directory: Path) -> bytes:
     The line shows that the mesh's files are encrypted. A journal would show that too, but opening one could release
     this process's lock on it.
     """
-    for path in sorted(directory.glob("audit/*.jsonl"))[-1:]:
-        with suppress(OSError), path.open("rb") as file:
-            line = file.readline(MAX_HEADER_BYTES)
-            return line.strip() if re.fullmatch(rb"[A-Za-z0-9+/]{100,}=*\n", line) else b""
+    logs = sorted(directory.glob("audit/*.jsonl"))
+    if not logs:
+        return b""
+    with suppress(OSError), logs[-1].open("rb") as file:
+        line = file.readline(MAX_HEADER_BYTES)
+        # An encrypted line is base64, whereas a plain one is JSON.
+        if re.fullmatch(rb"[A-Za-z0-9+/]{100,}=*\n", line):
+            return line.strip()
     return b""
 
 
@@ -169,7 +173,10 @@ def is_plain(path: Path) -> bool:
 
 def looks_encrypted(page: bytes) -> bool:
     """Whether the first page of a file is as random as an encrypted one, which has no header."""
-    return not page.startswith(PLAIN_HEADER) and len(set(page)) == BYTE_VALUES and len(zlib.compress(page)) > len(page)
+    if page.startswith(PLAIN_HEADER):
+        return False
+    # Random data has every byte value, and cannot be compressed.
+    return len(set(page)) == BYTE_VALUES and len(zlib.compress(page)) > len(page)
 
 
 def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:
@@ -217,7 +224,10 @@ def _driver() -> ModuleType:
 
 @cache
 def _connection_class() -> type:
-    """Derive a connection class from SQLCipher's, whose methods and cursors raise the errors of ``sqlite3``."""
+    """Derive a connection class from SQLCipher's, whose methods and cursors raise the errors of ``sqlite3``.
+
+    The class is built at run time, because its base class is in an optional package.
+    """
     driver = _driver()
 
     def translated(method: Callable[P, T]) -> Callable[P, T]:
@@ -229,8 +239,9 @@ def _connection_class() -> type:
 
         return call
 
-    def derive(name: str, base: type, methods: Iterable[str], more: dict[str, object]) -> type:
-        return type(name, (base,), {method: translated(getattr(base, method)) for method in methods} | more)
+    def derive(name: str, base: type, methods: Iterable[str], overrides: dict[str, object]) -> type:
+        wrapped = {method: translated(getattr(base, method)) for method in methods}
+        return type(name, (base,), wrapped | overrides)
 
     cursor_methods = ("execute", "executemany", "executescript", "fetchone", "fetchmany", "fetchall", "__next__")
     cursor = derive("EncryptedCursor", driver.Cursor, cursor_methods, {})

@@ -111,7 +111,7 @@ class Journal:
         self.connection = opened.connection
         self._reserve = JournalReserve(path, opened.connection)
         # Once a claim for space has failed, later claims of the group get this error, unless they may use the headroom.
-        self._refusal: Exception | None = None
+        self._disk_full_error: Exception | None = None
         # A task has claimed space in the current transaction.
         self._has_claimed = False
         self._call = call or _at_once
@@ -165,7 +165,7 @@ class Journal:
         The sink may be called twice for a row, after the effect of the first call was undone. With ``is_atomic`` it
         may be called outside a transaction, with these rows alone, and must then keep the promise of ``submit``.
         """
-        self._put(JournalTask(_nothing, done, sink=sink, rows=rows, is_atomic=is_atomic))
+        self._put(JournalTask(_do_nothing, done, sink=sink, rows=rows, is_atomic=is_atomic))
 
     def remove(
         self,
@@ -190,8 +190,8 @@ class Journal:
         self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
 
     def _claim(self, size: int, *, may_use_headroom: bool) -> None:
-        if self._refusal is not None and not may_use_headroom:
-            raise self._refusal.with_traceback(None)
+        if self._disk_full_error is not None and not may_use_headroom:
+            raise self._disk_full_error.with_traceback(None)
         self._has_claimed = True
         if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
             error = sqlite3.OperationalError("the write would use up the reserved disk space")
@@ -229,7 +229,7 @@ class Journal:
                 copy.end(error)
 
         try:
-            self.submit(_nothing, settled=enqueue)
+            self.submit(_do_nothing, settled=enqueue)
         except JournalError as error:
             copy.end(error)
         return copy
@@ -240,7 +240,7 @@ class Journal:
         From the first call on, SQLite overwrites the rows that it deletes. Rows that were deleted before that call are
         erased only with ``rewrites``, which rewrites the whole file.
         """
-        self.submit(_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
+        self.submit(_do_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
 
     def _scrub(self, *, rewrites: bool) -> Exception | None:
         try:
@@ -277,7 +277,10 @@ class Journal:
                 raise JournalError(f"the journal {self.path} is closed: nothing can be stored until it is reopened")
             self.queue.put(task)
 
+    # -- the journal's thread ------------------------------------------------------------------------------------------
+
     def _run(self) -> None:
+        """Commit groups of tasks until the journal is closed. Copies and scrubs run between transactions."""
         while not self._is_ending:
             try:
                 self._step()
@@ -287,11 +290,13 @@ class Journal:
                 self._report_unexpected(error)
             while self._copies:
                 copy = self._copies.popleft()
-                copy.end(self.copy(copy))
+                copy_error = self.copy(copy)
+                copy.end(copy_error)
                 copy.hold()
             while self._scrubs:
                 rewrites, done = self._scrubs.popleft()
-                scrub = JournalTask(_nothing, done)
+                # This task is never executed. It only carries the outcome to ``done``.
+                scrub = JournalTask(_do_nothing, done)
                 scrub.error = self._scrub(rewrites=rewrites)
                 self._schedule_callbacks([scrub], [])
         try:
@@ -309,6 +314,7 @@ class Journal:
             )
 
     def _step(self) -> None:
+        """Wait for a group of tasks and commit it. If none arrives in time, return free pages to the disk instead."""
         group, self._is_ending = self._collect()
         if group:
             self.commit(group)
@@ -319,7 +325,8 @@ class Journal:
                 with suppress(sqlite3.Error):
                     self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         elif not self._is_ending:
-            self._release_after_s = 0 if self._release_pages() else None
+            has_more_pages = self._release_pages()
+            self._release_after_s = 0 if has_more_pages else None
 
     def _release_pages(self) -> bool:
         """Return some free pages to the disk. Returns whether there are more."""
@@ -369,7 +376,8 @@ class Journal:
                 min_left = left
                 self._step()
             # Only the last step is left. Keep committing tasks until ``finish`` is called.
-            while may_commit() and self._page_count() - (total - left) <= COPIED_PAGES:
+            copied = total - left
+            while may_commit() and self._page_count() - copied <= COPIED_PAGES:
                 copy.ready.set()
                 self._step()
 
@@ -391,6 +399,7 @@ class Journal:
         group: list[JournalTask[Any]] = []
         queue = self.queue
         until = 0.0
+        # Wait for the first task. While all tasks so far may wait, also wait for others, up to ``IDLE_S`` in total.
         while not group or group[-1].may_wait:
             timeout_s = self._release_after_s
             if group:
@@ -404,6 +413,8 @@ class Journal:
             if not group:
                 until = time.monotonic() + IDLE_S
             group.append(task)
+
+        # Add the tasks that are already queued.
         for _ in range(min(queue.qsize(), MAX_GROUP_TASKS)):
             task = queue.get()
             if task is None:
@@ -413,7 +424,8 @@ class Journal:
 
     def commit(self, group: list[JournalTask[Any]]) -> None:
         """Commit a group in one transaction, or in parts if the disk is full, and report its results."""
-        if self._transact(group):
+        had_room = self._transact(group)
+        if had_room:
             self.report_results(group)
             return
         finished: list[JournalTask[Any]] = []
@@ -421,14 +433,15 @@ class Journal:
             self._reserve.empty_log()
             self._commit_in_parts(group, finished)
         finally:
-            self._refusal = None
+            self._disk_full_error = None
             # No task is left, except after an error. Each then has the outcome of its last attempt.
             self.report_results(group[len(finished) :])
 
     def _commit_in_parts(self, group: list[JournalTask[Any]], finished: list[JournalTask[Any]]) -> None:
         """Commit what a full disk allows, in order, and add the finished tasks to ``finished``."""
         first = group[0]
-        if not self._transact_with_reserve(group):
+        had_room = self._transact_with_reserve(group)
+        if not had_room:
             if len(group) > 1:
                 middle = len(group) // 2
                 self._commit_in_parts(group[:middle], finished)
@@ -437,7 +450,7 @@ class Journal:
             if isinstance(first, RemovalTask):
                 self._remove_in_parts(first)
             elif self._has_claimed:
-                self._refusal = first.error
+                self._disk_full_error = first.error
         finished += group
         self.report_results(group)
 
@@ -449,7 +462,8 @@ class Journal:
         losses: list[JournalLoss] = []
         while count and start < len(removal.items):
             part = RemovalTask(removal.work, removal.items[start : start + count], None)
-            if not self._transact_with_reserve([part]):
+            had_room = self._transact_with_reserve([part])
+            if not had_room:
                 count //= 2
             elif part.error is None:
                 removed += part.value or 0
@@ -458,6 +472,7 @@ class Journal:
             else:
                 removal.error = part.error
                 count = 0
+        # ``count`` is 0 if a part has failed, or if not even one item fits. The task then keeps its error.
         if count:
             removal.value = removed
             removal.error = None
@@ -513,16 +528,18 @@ class Journal:
             failure = self._task_error(error)
         else:
             return
+
+        failed_tasks = tasks
         self.connection.execute("ROLLBACK")
         self.connection.execute("BEGIN IMMEDIATE")
         self._new_losses = []
         for task in group:
-            if tasks == [task]:
+            if failed_tasks == [task]:
                 # This task alone has caused the failure, so it need not run again.
                 task.value = None
                 task.error = failure
             else:
-                task.value, task.error = self._attempt(task)
+                task.value, task.error = self._execute_in_savepoint(task)
 
     def _execute(self, task: JournalTask[T], *of_same_sink: JournalTask[Any]) -> T | None:
         if task.sink is None:
@@ -532,7 +549,7 @@ class Journal:
         task.sink(self.connection, rows)
         return None
 
-    def _attempt(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
+    def _execute_in_savepoint(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
         """Execute a task within a savepoint. Returns its result, or its error after undoing its work."""
         known = len(self._new_losses)
         self.connection.execute("SAVEPOINT work")
@@ -609,6 +626,7 @@ class JournalCopy:
 
     def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:
         self.target = target
+        # ``finish`` has been called, so the last step may run.
         self.is_due = False
         # This event is set once only one short step is left, or the copy has failed.
         self.ready = threading.Event()
@@ -653,14 +671,16 @@ class JournalCopy:
 
     def hold(self) -> None:
         """Block the journal's thread until ``release``, but at most for ``HOLD_S``."""
-        if self._holds and self._error is None and not self._released.wait(HOLD_S):
-            self._holds = False
+        if self._holds and self._error is None:
+            was_released = self._released.wait(HOLD_S)
+            if not was_released:
+                self._holds = False
 
     def _wake(self) -> None:
         if not self._ended.is_set():
             # If the journal is closed, that has woken its thread already.
             with suppress(JournalError):
-                self._journal.submit(_nothing)
+                self._journal.submit(_do_nothing)
 
 
 def wait_for(ask: Callable[[Done[T]], object]) -> T:
@@ -685,8 +705,8 @@ def _raise(error: Exception) -> None:
     raise error
 
 
-def _nothing(connection: sqlite3.Connection) -> None:
-    """The function of a task that has rows instead."""
+def _do_nothing(connection: sqlite3.Connection) -> None:
+    """The function of a task that has rows instead, or that only wakes the journal's thread or runs a callback."""
 
 
 def _by_sink(group: list[JournalTask[Any]]) -> list[list[JournalTask[Any]]]:
@@ -788,7 +808,9 @@ class DependentWrites:
             if done is not None:
                 done(value, error)
 
-        self._journal.submit(partial(self._execute, number, work), on_done, settled=self._settle, is_atomic=is_atomic)
+        self._journal.submit(
+            partial(self._execute, number, work), on_done, settled=self._record_outcome, is_atomic=is_atomic
+        )
 
     def _execute(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         if number > self._first_failed:
@@ -804,8 +826,9 @@ class DependentWrites:
                 self._first_failed = number
             raise
 
-    def _settle(self, error: Exception | None) -> None:
+    def _record_outcome(self, error: Exception | None) -> None:
         if error is not None:
+            # The failure is final, so every task that is still queued must be skipped. All have numbers above 0.
             self._first_failed = 0
 
 

@@ -73,7 +73,7 @@ def as_records(batch: DurableBatch) -> DurableBatch:
             repeat(span.group),
             repeat(span.is_reassignable),
         )
-    options = [replace(each, at=starts[each.at]) for each in batch.options]
+    options = [replace(entry, at=starts[entry.at]) for entry in batch.options]
     return DurableBatch(batch.journal_id, records, batch.producer_id, options)
 
 
@@ -88,7 +88,7 @@ def spans_of(
     if batch.messages:
         yield from _join_records(batch, node_id, wall_ms, may_send, is_own=is_own)
     options = DEFAULT_OPTIONS
-    options_by_index = {each.at: each for each in batch.options}
+    options_by_index = {entry.at: entry for entry in batch.options}
     for at, span in enumerate(batch.spans):
         options = options_by_index.get(at, options)
         stored = stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
@@ -150,7 +150,7 @@ def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
         return False
     # The span has several senders. It stays whole only if the policy refuses all of them, or none.
     refused = [
-        may_send(span.from_node, each, span.to_agent, span.group, False) is False for each in dict.fromkeys(senders)
+        may_send(span.from_node, sender, span.to_agent, span.group, False) is False for sender in dict.fromkeys(senders)
     ]
     return all(refused) or not any(refused)
 
@@ -165,7 +165,7 @@ def _join_records(
     is_refused = False
     ids: list[str] = []
     options = DEFAULT_OPTIONS
-    options_by_index = {each.at: each for each in batch.options}
+    options_by_index = {entry.at: entry for entry in batch.options}
     for at, message in enumerate(batch.messages):
         number = message.number
         after = message.after

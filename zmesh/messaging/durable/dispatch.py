@@ -214,7 +214,7 @@ class InboxDispatcher:
         dispatched.last = last
         if last < dispatched.next:
             dispatched.is_over = True
-            self._in_flight = {key: each for key, each in self._in_flight.items() if each is not dispatched}
+            self._in_flight = {key: other for key, other in self._in_flight.items() if other is not dispatched}
 
     def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int) -> None:
         """Process an outcome: a handler has returned or raised, or an iterating agent has replied."""

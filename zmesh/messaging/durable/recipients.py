@@ -237,7 +237,9 @@ class Recipients:
             return False
         admits = partial(self._runtime.access.would_admit, to_node=node_id, to_agent=to_agent, group=work.group)
         senders = dict.fromkeys(work.senders)
-        return admits(own, NOBODY) and all(admits(work.sender_node, one, certificate=certificate) for one in senders)
+        return admits(own, NOBODY) and all(
+            admits(work.sender_node, sender, certificate=certificate) for sender in senders
+        )
 
     def is_for_earlier_group(self, work: StoredSpan) -> bool:
         target = decode_target(work.target) if work.target else None
@@ -282,7 +284,7 @@ class Recipients:
     def _available(self, queue: GroupQueue, topic: str, published_ms: int, from_agent: int) -> list[int]:
         """The members that can take an event of a queue now."""
         heir = heir_of(self.heirs(queue), topic, published_ms)
-        return [one for one in heir.members if one != from_agent] if heir else []
+        return [member for member in heir.members if member != from_agent] if heir else []
 
     def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
         others = [member for member in members if member != work.senders[0]]
@@ -308,14 +310,16 @@ class Recipients:
             # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
             stored = self._members.get((target.pattern, target.name), ())
             return [
-                one for one in members if one not in stored or one in self._ready_members((target.pattern, target.name))
+                member
+                for member in members
+                if member not in stored or member in self._ready_members((target.pattern, target.name))
             ]
         found: list[int] = []
         with suppress(UnknownAgent):
             capable = self._registry.capable(target.name)
             may_offer = self._runtime.access.may_offer
             found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
-        return [one for one in found if self.reachability(one) is Reachability.PRESENT]
+        return [agent_id for agent_id in found if self.reachability(agent_id) is Reachability.PRESENT]
 
     def may_send(
         self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool, certificate: bytes = b""
@@ -362,7 +366,7 @@ class Recipients:
         older = plan.older
         if options.is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
-            check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
+            check_sealable(group, has_queues=any(copy.target for copy in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
             older = []
         unsent = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
@@ -479,8 +483,8 @@ class Recipients:
                 continue
             # No member can take the event now. If the group is durable, or has a member that may receive the event
             # later, the copy waits in the queue's backlog.
-            away = [one for one in self._members_to_serve(key) if one != from_agent]
-            if key in self._directory.table.records or any(self.may_hear(one, group, target) for one in away):
+            away = [member for member in self._members_to_serve(key) if member != from_agent]
+            if key in self._directory.table.records or any(self.may_hear(member, group, target) for member in away):
                 yield [MemberCopy(address_of(target), target=target)]
             elif away:  # The policy forbids them all, which ``publish`` reports.
                 yield [MemberCopy(agent_id, target=target) for agent_id in away]
@@ -537,7 +541,7 @@ class Recipients:
 
     def _homes(self, group: str) -> Iterator[str]:
         """The nodes of the stored members, which may have left the group while this node was down."""
-        return filter(None, (self.home_of(one) for key in self._keys_of(group) for one in self._members[key]))
+        return filter(None, (self.home_of(member) for key in self._keys_of(group) for member in self._members[key]))
 
     def _keys_of(self, group: str) -> list[tuple[str, str]]:
         found = self._matching.get(group)
@@ -630,7 +634,9 @@ class Recipients:
         await self._load()
         version = self._registry.table.version
         records = self._registry.records_up()
-        await self._wait_for_members(each.node_id for each in records if not (each.client or each.is_revision_7))
+        await self._wait_for_members(
+            record.node_id for record in records if not (record.client or record.is_revision_7)
+        )
         self._all_asked_at = version
 
     async def _wait_for_members(self, nodes: Iterable[str]) -> None:

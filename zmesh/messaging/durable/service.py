@@ -647,7 +647,7 @@ class DurableMessages:
 
     def _without_hidden_copies(self, letters: list[DeadLetter]) -> list[DeadLetter]:
         """Leave out the copies of dead letters that an ephemeral machine still lists."""
-        return [each for each in letters if self._copies is None or not self._copies.is_hidden(each)]
+        return [letter for letter in letters if self._copies is None or not self._copies.is_hidden(letter)]
 
     async def replay(self, letters: Iterable[int], to: int | Capability | None) -> int:
         """Give dead letters to handlers again, or send them to another agent. Returns how many there were.
@@ -783,8 +783,8 @@ class DurableMessages:
 async def _purge_originals(inbox: DurableInbox, journal_id: bytes, keys: set[LetterKey]) -> None:
     """Delete dead letters whose copies their sender has replayed or purged."""
     with suppress(JournalError):  # They stay listed, which loses nothing.
-        of_sender = (each for each in await inbox.dead_letters() if each.message.journal_id == journal_id)
-        await inbox.purge([each.letter for each in of_sender if key_of_entry(each.message) in keys])
+        of_sender = (letter for letter in await inbox.dead_letters() if letter.message.journal_id == journal_id)
+        await inbox.purge([letter.letter for letter in of_sender if key_of_entry(letter.message) in keys])
 
 
 # -- batches that cannot be stored yet ---------------------------------------------------------------------------------
@@ -818,7 +818,7 @@ class PendingBatches:
         def is_superseded(waiting: PendingBatch) -> bool:
             return waiting.batch.journal_id == arrived.batch.journal_id and waiting.session is not arrived.session
 
-        if any(is_superseded(each) for each in self._waiting):
+        if any(is_superseded(pending) for pending in self._waiting):
             waiting = self._waiting
             self._waiting = deque()
             for each in waiting:

@@ -158,16 +158,16 @@ class OrphanedWork:
             return []
         if stored.is_reassignable or self._locator.home_of(stored.to_agent) == self._runtime.node_id:
             # Only a replayed dead letter follows its own agent to another node. Other items have a sender for that.
-            workers = [one for one in workers if one != stored.to_agent]
-        others = [one for one in workers if self._locator.may_forward(stored, one)]
+            workers = [worker for worker in workers if worker != stored.to_agent]
+        others = [worker for worker in workers if self._locator.may_forward(stored, worker)]
         target = decode_target(stored.target)
         if isinstance(target, Capability) and not may_overtake(stored.target):  # A routing key's work stays together.
             chosen = self._locator.choose_agent(target, stored.senders[0])
-            return [one for one in others if one == chosen] or others[:1]
+            return [worker for worker in others if worker == chosen] or others[:1]
         if is_served:
             return others
         # Prefer the agents on this node.
-        return [one for one in others if self._locator.home_of(one) == self._runtime.node_id] or others
+        return [worker for worker in others if self._locator.home_of(worker) == self._runtime.node_id] or others
 
     def _to_take_over(
         self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool
@@ -201,7 +201,9 @@ class OrphanedWork:
                 least_busy = min(workers, key=self._outbox.work_of)
                 storing[span] = self._outbox.take_over(copy, least_busy)
             results = await asyncio.gather(*storing.values(), return_exceptions=True)
-            committed = [span for span, each in zip(storing, results, strict=True) if not isinstance(each, Exception)]
+            committed = [
+                span for span, result in zip(storing, results, strict=True) if not isinstance(result, Exception)
+            ]
 
             has_failures = len(committed) < len(storing)
             self._max_moved_spans = 1 if has_failures else min(2 * at_once, MOVED_AT_ONCE)
@@ -318,7 +320,7 @@ def _source(agent: int, encoded_target: str) -> str:
 
 
 def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
-    ids = list(islice((each for span in spans for each in span.ids()), MAX_NAMED))
+    ids = list(islice((message_id for span in spans for message_id in span.ids()), MAX_NAMED))
     if count > MAX_NAMED:
         ids.append("...")
     targets = dict.fromkeys(span.target for span in spans)

@@ -254,7 +254,7 @@ class ConflatingPublisher:
         They count as lost only if the same process returns (see ``peer_returned``), and not if that process has ended.
         """
         buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
-        unsent = [(buffer, one) for buffer in buffers for one in buffer.waiting.by_subject.values()]
+        unsent = [(buffer, message) for buffer in buffers for message in buffer.waiting.by_subject.values()]
         if unsent:
             self.abandoned[node_id] = incarnation, unsent
 
@@ -351,7 +351,10 @@ class ConflatingPublisher:
             for record in records
         ]
         live = {
-            subject for buffer in buffers for subject, one in buffer.waiting.by_subject.items() if not one.is_retained
+            subject
+            for buffer in buffers
+            for subject, message in buffer.waiting.by_subject.items()
+            if not message.is_retained
         }
         self._put(buffers[NORMAL], [message for message in messages if subject_of(message) not in live])
 

@@ -498,7 +498,9 @@ class ConflatingSubscribers:
     def all(self) -> list[tuple[str, int]]:
         """Return all ``newest=True`` subscriptions as (group or pattern, agent id) pairs."""
         return [
-            (group_of(topic) or "", one.agent_id) for topic, subscribers in self.by_topic.items() for one in subscribers
+            (group_of(topic) or "", subscriber.agent_id)
+            for topic, subscribers in self.by_topic.items()
+            for subscriber in subscribers
         ]
 
     def of(self, group: str) -> list[ConflatingSubscriber]:
@@ -568,9 +570,13 @@ class ConflatingSubscribers:
             )
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
             feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
-            known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]
+            known = [
+                message
+                for message in round_.messages
+                if may_publish(node_id, message.group, message.from_agent) is not None
+            ]
             for subscriber in self.by_topic[round_.topic]:
-                wanted = [one for one in known if self._is_wanted(subscriber, round_.topic, one)]
+                wanted = [message for message in known if self._is_wanted(subscriber, round_.topic, message)]
                 subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), self._runtime.clock())
 
     def _accept_round(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
@@ -604,7 +610,7 @@ class ConflatingSubscribers:
         # A batch that has taken longer than usual is that much older.
         fresh_at = now - (delay_ms - feed.delay_ms) / 1000
         for subscriber in self.by_topic[topic]:
-            wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
+            wanted = [message for message in round_.messages if self._is_wanted(subscriber, topic, message)]
             subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), fresh_at)
             subscriber.confirm(feed, confirmed, now)
 
@@ -621,7 +627,7 @@ class ConflatingSubscribers:
         matching = self._index.match(message.group)
         if len(matching) == 1:
             return True
-        return topic == next(one for one in subscriber.topics if one in matching)
+        return topic == next(joined for joined in subscriber.topics if joined in matching)
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
         """Pass only the latest messages of a frame to the ``newest=True`` agents.
@@ -657,10 +663,14 @@ class ConflatingSubscribers:
         agent_id = subscriber.agent_id
         is_received_by = self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None
-        return [one for one in messages if one.from_agent != own and not is_received_by(agent_id, topic_of(one.group))]
+        return [
+            message
+            for message in messages
+            if message.from_agent != own and not is_received_by(agent_id, topic_of(message.group))
+        ]
 
 
 def _fits_topic(round_: ConflatedRound) -> bool:
     """Whether all messages of a round match the name or pattern in its topic, between the kind and the final NUL."""
     pattern = round_.topic[1:-1].decode(errors="replace")
-    return all(matches(pattern, one.group) for one in round_.messages)
+    return all(matches(pattern, message.group) for message in round_.messages)

@@ -240,7 +240,7 @@ class Observers:
 
     def remove(self, agent_id: int, publishers: Iterable[str]) -> list[bytes]:
         """Stop an agent's observer, if any, and notify ``publishers``. Returns the topics left without an observer."""
-        observer_id = next((key for key, each in self.by_id.items() if each.agent_id == agent_id), None)
+        observer_id = next((key for key, candidate in self.by_id.items() if candidate.agent_id == agent_id), None)
         if observer_id is None:
             return []
         observer = self.by_id.pop(observer_id)

@@ -675,5 +675,7 @@ class Publisher:
         kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
             subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
-            if node_id in self._away or not any(one is not None and one.lagging for one in subscribers):
+            if node_id in self._away or not any(
+                subscriber is not None and subscriber.lagging for subscriber in subscribers
+            ):
                 incidents.end(kind, source=node_id)

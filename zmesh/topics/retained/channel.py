@@ -83,6 +83,7 @@ class RetainedChannel:
         if shard not in self._rankings:
             self._rankings[shard] = sorted(self._servers, key=lambda name: _hash(f"{name} {shard}"))
         now = self._runtime.clock()
+        # All usable servers tie at ``now``, and ``min`` returns the first of them.
         return min(self._rankings[shard], key=lambda name: max(now, self._avoided_until.get(name, now)), default=None)
 
     def servers(self) -> list[str]:
@@ -90,6 +91,7 @@ class RetainedChannel:
         return self._servers
 
     def _choose_servers(self) -> None:
+        """Update the list of servers if the members or the policy have changed."""
         access = self._runtime.access
         state = self._registry.table.version, access.enforced
         if state == self._chosen_for:
@@ -98,12 +100,14 @@ class RetainedChannel:
         records = [record for record in self._registry.records_up() if not record.client]
         # A replica of version 0.6 or earlier would list the registers among its user's keys. Clients store nothing.
         self._has_older_nodes = not all(record.is_revision_7 for record in records)
-        # The first process of a permanent machine is the most likely one to keep running, and to be a replica.
-        ranks = {
-            record.node_id: (is_ephemeral(record.certificate), "/" in record.node_id)
-            for record in records
-            if record.is_revision_7 and access.may_replicate_state(record.node_id)
-        }
+
+        # The first process of a permanent machine is the most likely one to keep running, and to be a replica. Only the
+        # nodes of the best (lowest) rank become servers.
+        ranks: dict[str, tuple[bool, bool]] = {}
+        for record in records:
+            if record.is_revision_7 and access.may_replicate_state(record.node_id):
+                is_further_process = "/" in record.node_id
+                ranks[record.node_id] = is_ephemeral(record.certificate), is_further_process
         best = min(ranks.values(), default=None)
         servers = sorted((name for name, rank in ranks.items() if rank == best), key=_hash)[:MAX_SERVERS]
         if servers != self._servers:
@@ -150,7 +154,9 @@ class RetainedChannel:
         sent_ms = runtime.wall_ms() - ceil(self._took_s[server] * 1000)
         # As in NTP, the server has read its clock between the request and the reply. That gives a lower and an upper
         # bound for the offset, and the previous estimate is clamped to them.
-        offset_ms = min(max(self.offset_ms(server), reply.now_ms - runtime.wall_ms()), reply.now_ms - sent_ms)
+        lower_bound_ms = reply.now_ms - runtime.wall_ms()
+        upper_bound_ms = reply.now_ms - sent_ms
+        offset_ms = min(max(self.offset_ms(server), lower_bound_ms), upper_bound_ms)
         self._clock_offsets[server] = _ClockOffset(offset_ms, runtime.wall_ms())
         return reply
 

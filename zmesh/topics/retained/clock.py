@@ -75,12 +75,10 @@ class SharedClock:
         now = self._runtime.clock()
         last = self._last_comparison
         was_set = last is None or abs(self._own_origin() - last.own_origin_us) > CLOCK_TOLERANCE_US
-        if (
-            last is None
-            or was_set
-            or now > last.started_at + COMPARE_INTERVAL_S
-            or last.servers is not self._channel.servers()
-        ):
+        is_recent = last is not None and now <= last.started_at + COMPARE_INTERVAL_S
+        is_outdated = was_set or not is_recent
+        # The channel makes a new list whenever the servers change.
+        if last is None or is_outdated or last.servers is not self._channel.servers():
             last = self._last_comparison = _Comparison(now, self._own_origin(), self._channel.servers())
             self._comparing = self._runtime.tasks.spawn(self._compare(was_set=was_set))
         wait_until = last.started_at + COMPARE_WAIT_S
@@ -88,15 +86,17 @@ class SharedClock:
             await asyncio.wait([self._comparing], timeout=wait_until - now)
 
     async def _compare(self, *, was_set: bool) -> None:
+        """Measure the clocks of a few other machines, through one server on each."""
         servers = {machine_of(server): server for server in self._channel.servers()}
         servers.pop(machine_of(self._runtime.node_id), None)
-        answered = await asyncio.gather(*map(self._ask, list(servers.values())[:COMPARED_MACHINES]))
+        compared = list(servers.values())[:COMPARED_MACHINES]
+        answered = await asyncio.gather(*map(self._measure, compared))
         # Keep the old bounds of a machine that has not answered, unless this machine's clock has jumped. A jump may
         # mean that this machine was suspended, which stops the monotonic clock, and so invalidates those bounds.
         kept = [(machine, bounds) for machine, bounds in self._bounds.items() if machine in answered or not was_set]
         self._bounds = dict(kept[-COMPARED_MACHINES:])
 
-    async def _ask(self, server: str) -> str | None:
+    async def _measure(self, server: str) -> str | None:
         """Measure a server's clock. Returns the server's machine, or None if it has not answered."""
         sent_at = self._runtime.clock()
         reply = await self._channel.exchange(server, clock_request)

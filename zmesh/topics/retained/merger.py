@@ -93,13 +93,15 @@ class RetainedMerger:
         self._cursors: dict[str, dict[int, tuple[str, int]]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stored: dict[RegisterId, _Stored] = {}
+        # This has the last event that the agent has received for each register.
         self._received: dict[RegisterId, EventVersion] = {}
         # These registers were received or read since the last poll.
         self._changed: dict[RegisterId, None] = {}
         # The agent was behind in these registers at the last poll. Each maps to the last event received by then.
         self._behind: dict[RegisterId, EventVersion | None] = {}
         self._forget_at = MAX_UNSTORED_KEYS
-        self._followed_topic = ""
+        self._last_matched_topic = ""
+        # The clock of the server that was read last is this far ahead of this node's.
         self._offset_ms = 0
         # For each publishing node, this has the time of its newest stored value, and how far its clock was behind then.
         self._lags_ms: dict[str, tuple[int, int]] = {}
@@ -114,6 +116,7 @@ class RetainedMerger:
             (topic, key): last for (topic, key), last in self._received.items() if not matches(pattern, topic)
         }
         shards = range(SHARDS) if is_pattern(pattern) else [shard_of_topic(pattern)]
+        # No server has been read yet, so each shard is read from its beginning.
         self._cursors[pattern] = dict.fromkeys(shards, ("", 0))
         was_read = asyncio.Event()
         self._tasks[pattern] = self._runtime.tasks.supervise(
@@ -124,11 +127,12 @@ class RetainedMerger:
                 await was_read.wait()
 
     def unfollow(self, pattern: str) -> None:
-        if self._cursors.pop(pattern, None) is not None:
+        if pattern in self._cursors:
+            del self._cursors[pattern]
             self._tasks.pop(pattern).cancel()
-            self._followed_topic = ""
+            self._last_matched_topic = ""
             self._stored = {
-                each: stored for each, stored in self._stored.items() if self._is_followed(stored.value.topic)
+                register: stored for register, stored in self._stored.items() if self._is_followed(stored.value.topic)
             }
         if not self._cursors:
             self.mailbox.filter_batch = None
@@ -137,13 +141,18 @@ class RetainedMerger:
         """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
         await self._node.initial_sync.wait_until_complete()
         for _ in range(FIRST_READ_ATTEMPTS):
-            if await self._read(pattern):
+            has_succeeded = await self._read(pattern)
+            if has_succeeded:
                 break
         was_read.set()
         await joined.wait()
         registers = [(topic, key) for topic, key in self._stored if matches(pattern, topic)]
         # A mailbox starts its handlers at once, which it cannot do from within a task.
         self._runtime.loop.call_soon(self._deliver, registers)
+        await self._poll(pattern)
+
+    async def _poll(self, pattern: str) -> None:
+        """Read and deliver changes until the agent unsubscribes. Most reads are skipped while nothing happens."""
         last_activity = None
         quiet_polls = 0
         while True:
@@ -151,20 +160,26 @@ class RetainedMerger:
             if self.mailbox.closed or not self._is_member(pattern):
                 self.unfollow(pattern)
                 return
+
             activity = self._node.registry.table.version, self._runtime.access.enforced, self.mailbox.delivered
-            quiet_polls = quiet_polls + 1 if activity == last_activity and not self._behind else 0
+            is_quiet = activity == last_activity and not self._behind
+            quiet_polls = quiet_polls + 1 if is_quiet else 0
             last_activity = activity
-            if (quiet_polls < ALERT_POLLS or quiet_polls % IDLE_POLLS == 0) and not await self._read(pattern):
-                last_activity = None
+            if quiet_polls < ALERT_POLLS or quiet_polls % IDLE_POLLS == 0:
+                has_succeeded = await self._read(pattern)
+                if not has_succeeded:
+                    # A failure counts as activity, so that the next poll reads again.
+                    last_activity = None
+
             # One of the tasks is enough to deliver the values of all patterns.
             if pattern == next(iter(self._tasks)):
                 self._runtime.loop.call_soon(self._deliver_overdue)
 
     def _is_followed(self, topic: str) -> bool:
         """Whether a followed pattern matches. The last match is cached, as messages nearly always repeat its topic."""
-        if topic != self._followed_topic and any(matches(pattern, topic) for pattern in self._cursors):
-            self._followed_topic = topic
-        return topic == self._followed_topic
+        if topic != self._last_matched_topic and any(matches(pattern, topic) for pattern in self._cursors):
+            self._last_matched_topic = topic
+        return topic == self._last_matched_topic
 
     def _is_member(self, topic: str) -> bool:
         return self._node.agent_manager.groups.memberships.is_member(self.mailbox.agent_id, topic)
@@ -180,12 +195,19 @@ class RetainedMerger:
             return True
         by_server: dict[str, dict[int, int]] = {}
         for shard, (last_server, cursor) in self._cursors[pattern].items():
-            if server := self._channel.server_of(shard):
+            server = self._channel.server_of(shard)
+            if server:
+                # A cursor is valid only at the server that has issued it.
                 by_server.setdefault(server, {})[shard] = cursor if server == last_server else 0
-        return all(await asyncio.gather(*(self._read_from(pattern, *each) for each in by_server.items())))
+        reads = (self._read_from(pattern, server, cursors) for server, cursors in by_server.items())
+        return all(await asyncio.gather(*reads))
 
     async def _read_from(self, pattern: str, server: str, cursors: dict[int, int]) -> bool:
-        while reply := await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors)):
+        """Read one server's changes, page by page. Returns False if the server has failed."""
+        while True:
+            reply = await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors))
+            if reply is None:
+                return False
             self._offset_ms = self._channel.offset_ms(server)
             for value in reply.values:
                 self._take_stored(value)
@@ -193,12 +215,14 @@ class RetainedMerger:
             self._cursors[pattern].update({shard: (server, cursor) for shard, cursor in cursors.items()})
             if not reply.has_more:
                 return True
-        return False
 
     def _take_stored(self, value: RetainedValue) -> None:
         register = value.topic, value.key
-        lag = value.ordered_at_us, value.ordered_at_us // 1000 - value.published_at_ms
-        self._lags_ms[value.node_id] = max(lag, self._lags_ms.get(value.node_id, lag))
+        # Each value shows how far its publisher's clock was behind the server's. Keep the newest such sample.
+        lag_ms = value.ordered_at_us // 1000 - value.published_at_ms
+        sample = value.ordered_at_us, lag_ms
+        self._lags_ms[value.node_id] = max(sample, self._lags_ms.get(value.node_id, sample))
+
         if register in self._stored and self._stored[register].value.supersedes(value):
             return
         id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
@@ -228,25 +252,33 @@ class RetainedMerger:
         admitted = []
         for message in messages:
             origin = message._origin
-            register = (origin and origin.group) or "", message._key
+            if origin is None or origin.group is None:
+                admitted.append(message)
+                continue
+            register = origin.group, message._key
             stored = self._stored.get(register)
-            if origin is not None and origin.group is not None and (stored or self._is_followed(origin.group)):
-                _, lag_ms = self._lags_ms.get(origin.node_id, (0, 0))
-                published_ms = message.timestamp + lag_ms
-                # An event cannot be from the future, whatever its publisher's clock says.
-                version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
-                if stored is not None and stored.version.is_same(version):
-                    version = stored.version
-                last = self._received.get(register)
-                if last is not None and last.is_same(version):
-                    continue
-                # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
-                is_typed = stored is not None or message.encoding is Encoding.PACKED
-                if origin.is_retained and is_typed and _is_outdated(version, last, stored):
-                    continue
-                self._received[register] = version
-                if stored is not None:
-                    self._changed[register] = None
+            if stored is None and not self._is_followed(origin.group):
+                admitted.append(message)
+                continue
+
+            # Estimate the event's time by the server's clock. It cannot be in the future, whatever its publisher says.
+            _, lag_ms = self._lags_ms.get(origin.node_id, (0, 0))
+            published_ms = message.timestamp + lag_ms
+            version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
+            if stored is not None and stored.version.is_same(version):
+                version = stored.version
+
+            last = self._received.get(register)
+            if last is not None and last.is_same(version):
+                continue
+            # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
+            is_typed = stored is not None or message.encoding is Encoding.PACKED
+            if origin.is_retained and is_typed and _is_outdated(version, last, stored):
+                continue
+
+            self._received[register] = version
+            if stored is not None:
+                self._changed[register] = None
             admitted.append(message)
         return admitted
 
@@ -272,22 +304,24 @@ class RetainedMerger:
         """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
         # A subscriber that has stopped reading gets no more values, so that its mailbox stays bounded.
         if not self._unread_bytes:
-            self._deliver([each for each, last in self._behind.items() if self._received.get(each) == last])
+            self._deliver([register for register, last in self._behind.items() if self._received.get(register) == last])
         behind = filter(self._is_behind, chain(self._behind, self._changed))
-        self._behind = {each: self._received.get(each) for each in behind}
+        self._behind = {register: self._received.get(register) for register in behind}
         self._changed = {}
         # To bound the memory, forget expired values, and the events of keys that have no stored value.
         if max(len(self._received), len(self._stored), len(self._lags_ms)) > self._forget_at:
             since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
-            self._stored = {each: stored for each, stored in self._stored.items() if stored.value.is_alive(since_ms)}
-            self._received = {each: last for each, last in self._received.items() if each in self._stored}
+            self._stored = {
+                register: stored for register, stored in self._stored.items() if stored.value.is_alive(since_ms)
+            }
+            self._received = {register: last for register, last in self._received.items() if register in self._stored}
             self._lags_ms = {}
             self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
 
     def _deliver(self, registers: list[RegisterId]) -> None:
         due = [self._stored[register] for register in registers if self._is_behind(register)]
         due.sort(key=lambda stored: (stored.version.ordered_at_us, stored.version.number))
-        patterns = [each for each in self._cursors if self._is_member(each) and self._may_subscribe(each)]
+        patterns = [pattern for pattern in self._cursors if self._is_member(pattern) and self._may_subscribe(pattern)]
         messages: list[ReceivedMessage] = []
         size = 0
         for stored in due:

@@ -1,4 +1,9 @@
-"""``RetainedServer``: reads and writes retained values in the weak store, for any node that the policy allows."""
+"""``RetainedServer``: reads and writes retained values in the weak store, for any node that the policy allows.
+
+A *register* holds the last retained value of one topic and key. The weak store has one key for each topic, and divides
+its keys into numbered *shards*. Under that key, each write of a register is an *item*, identified by its *dot*. After
+concurrent writes, a register has several items, of which the newest wins. A value without a payload is a *tombstone*.
+"""
 
 from __future__ import annotations
 
@@ -76,11 +81,13 @@ class ShardIndex:
             # Find the items that are new or changed. What then remains in ``before`` has been removed.
             differing = [item for dot, item in items.items() if before.pop(dot, None) is not item]
             for name in dict.fromkeys(item.name for item in (*differing, *before.values())):
-                if superseded := self._update_register(key, name):
+                superseded = self._update_register(key, name)
+                if superseded:
                     # Otherwise a concurrent, older value would reappear when the newest one expires.
                     self.shard.remove(key, list(superseded))
                     pruned += superseded.values()
-            if items := self.shard.items(key):
+            items = self.shard.items(key)
+            if items:
                 self._items[key] = dict(items)
         self.changed = {}
         return pruned
@@ -141,6 +148,7 @@ class RetainedServer:
         self._channel = channel
         self._clock = SharedClock(self._runtime, channel)
         self._indexes: dict[int, ShardIndex] = {}
+        # The store adds each changed key to this dictionary. It is None until the first request.
         self._changed: dict[str, None] | None = None
         # Positions begin at the node's start time, so that a cursor from its previous process precedes all of them.
         self._positions = count(self._runtime.incarnation * 1000)
@@ -149,9 +157,10 @@ class RetainedServer:
 
     def _receive(self, node_id: str, request: WriteValues | ReadValues) -> None:
         may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
+        is_available = not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS
         if isinstance(request, ReadValues) and request.is_clock_request:
             self._channel.send(node_id, ServerReply(request.ticket, self._runtime.wall_ms()))
-        elif may_serve and not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS:
+        elif may_serve and is_available:
             self._open_requests += 1
             self._runtime.tasks.spawn(self._answer(node_id, request), "request for retained values")
         else:
@@ -173,20 +182,25 @@ class RetainedServer:
             self._open_requests -= 1
         self._channel.send(node_id, reply)
 
-    async def _open(self, numbers: Iterable[int]) -> None:
+    async def _update_indexes(self, numbers: Iterable[int]) -> None:
         """Bring the indexes of these shards up to date."""
         store = self._store
         uses = [store.uses[number] for number in numbers]
         if self._changed is None:
             _, self._changed = store.watchers.add_prefix(KEY_PREFIX)
+
+        # Load the unread shards concurrently. Then create an index for each shard that is new, or was replaced.
         await asyncio.gather(*(store.readable(use) for use in uses if not use.was_read))
         for use in uses:
             await store.readable(use)
             shard = await store.writable(use, KEY_PREFIX)
             if use.number not in self._indexes or self._indexes[use.number].shard is not shard:
                 self._indexes[use.number] = ShardIndex(shard, self._positions)
+
+        # Pass the changed keys to their indexes, but update only the indexes that are needed now.
         for key in self._changed:
-            if index := self._indexes.get(shard_of(key)):
+            index = self._indexes.get(shard_of(key))
+            if index is not None:
                 index.changed[key] = None
         self._changed.clear()
         for use in uses:
@@ -198,9 +212,10 @@ class RetainedServer:
                 self._report_size(use.number)
 
     async def _read(self, node_id: str, request: ReadValues) -> ServerReply:
+        """Return a page of the values that have changed. Expired and revoked ones are returned as tombstones."""
         if not self._runtime.access.may(node_id, Act.WATCH, request.pattern):
             return self._refusal(request)
-        await self._open(request.cursors)
+        await self._update_indexes(request.cursors)
         now_ms = self._clock.now_us() // 1000
         values: list[RetainedValue] = []
         cursors: dict[int, int] = {}
@@ -238,12 +253,15 @@ class RetainedServer:
             if left_ms is None and was_postponed:
                 left_ms = item.expires_ms - max(own_ms, now_ms)
             if left_ms is not None:
-                ttl_ms = max(ttl_ms, now_ms + left_ms - TOMBSTONE_MS - value.ordered_at_us // 1000)
+                # The item outlives its value by ``TOMBSTONE_MS``.
+                value_expires_ms = now_ms + left_ms - TOMBSTONE_MS
+                ttl_ms = max(ttl_ms, value_expires_ms - value.ordered_at_us // 1000)
         if ttl_ms <= value.ttl_ms + CLOCK_TOLERANCE_US // 1000:
             return value
         return replace(value, ttl_ms=min(ttl_ms, MAX_MILLISECONDS))
 
     async def _write(self, node_id: str, request: WriteValues) -> ServerReply:
+        """Store a node's own values that the policy allows. The reply lists those whose registers have no payload."""
         topics = dict.fromkeys(value.topic for value in request.values)
         verdicts = {topic: self._runtime.access.may(node_id, Act.PUBLISH, topic) for topic in topics}
         # The policy cannot decide yet, so the publisher must try again.
@@ -253,7 +271,7 @@ class RetainedServer:
         unstored = []
         if shards:
             numbers = dict.fromkeys(shards.values())
-            await self._open(numbers)
+            await self._update_indexes(numbers)
             values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
             superseded = [self._put(shards[value.topic], value) for value in values]
             for value in values:
@@ -273,6 +291,8 @@ class RetainedServer:
         stored = index.get(register)
         now_us = self._clock.now_us()
         ordered_at_us = min(value.ordered_at_us, now_us)
+
+        # Values of one publisher are ordered by their numbers, and those of different publishers by their times.
         superseded = None
         if stored is not None and value.has_publisher_of(stored):
             if not value.supersedes(stored):
@@ -286,6 +306,8 @@ class RetainedServer:
                 return value
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored
+
+        # A full shard takes no new registers. At twice its limit, it stores only tombstones.
         if stored is None and index.size >= MAX_SHARD_BYTES:
             return None
         payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
@@ -297,7 +319,7 @@ class RetainedServer:
     def _write_register(self, number: int, value: RetainedValue, now_ms: int) -> None:
         """Write the store's item, which expires ``TOMBSTONE_MS`` after the value. ``now_ms`` is the shared time."""
         store = self._store
-        expires_ms = 0
+        expires_ms = 0  # By default, the item never expires.
         if not value.payload:
             expires_ms = now_ms + value.ttl_ms + TOMBSTONE_MS
         elif value.ttl_ms:

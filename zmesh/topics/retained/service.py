@@ -1,4 +1,9 @@
-"""``RetainedValues``: the retained values of typed topics, as the other parts of a node use them."""
+"""``RetainedValues``: the retained values of typed topics, as the other parts of a node use them.
+
+A *retained value* is the last event of a topic and key, which is kept for later subscribers. The *writer* sends this
+node's values to the store, the *server* accesses the store for any node, and a *merger* adds the stored values to the
+live events of one agent.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,8 @@ class RetainedValues:
                 joined.set()
 
     def unfollow(self, agent_id: int, pattern: str) -> None:
-        if merger := self._mergers.get(agent_id):
+        merger = self._mergers.get(agent_id)
+        if merger is not None:
             merger.unfollow(pattern)
 
     async def leave(self, timeout_s: float) -> None:

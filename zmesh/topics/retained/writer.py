@@ -70,7 +70,7 @@ class RetainedWriter:
         # The retained topics, oldest first.
         self._topics: dict[str, None] = {}
         # This counts the pins of each topic.
-        self._in_use: Counter[str] = Counter()
+        self._pins: Counter[str] = Counter()
         self._pending: dict[RegisterId, RetainedMessage] = {}
         # A message's timestamp has whole milliseconds, so this keeps the exact publication time of each pending
         # message. A message that is rewritten later has no entry, and uses the start of its millisecond. So a rewrite
@@ -89,26 +89,26 @@ class RetainedWriter:
     def is_retaining(self, topic: str) -> bool:
         """Whether a message that is published now is retained without waiting, and so needs no ``pin``."""
         published = self._groups.publisher.published.get(topic)
-        return (
-            topic in self._topics and published is not None and published.retained is not None and published.budget > 0
-        )
+        if topic not in self._topics or published is None:
+            return False
+        return published.retained is not None and published.budget > 0
 
     def pin(self, topic: str) -> None:
         """Retain and store the topic's messages from now on. The topic is not evicted until ``unpin``.
 
         Publish between the two calls. A publication may have to wait, and would not be retained after an eviction.
         """
-        if topic not in self._topics and len(self._topics) - len(self._in_use) >= MAX_GROUPS:
+        if topic not in self._topics and len(self._topics) - len(self._pins) >= MAX_GROUPS:
             self._evict_stored()
         if not self.is_retaining(topic):
             self._groups.retain_last_values(checked_group_name(topic), self._add_published)
             self._topics[topic] = None
-        self._in_use[topic] += 1
+        self._pins[topic] += 1
 
     def unpin(self, topic: str) -> None:
-        self._in_use[topic] -= 1
-        if not self._in_use[topic]:
-            del self._in_use[topic]
+        self._pins[topic] -= 1
+        if not self._pins[topic]:
+            del self._pins[topic]
 
     async def _store_and_evict(self) -> None:
         await self.flush()
@@ -118,8 +118,9 @@ class RetainedWriter:
         """Drop the oldest topics from memory whose values are all in the store."""
         # A message becomes pending only when its frame is sent.
         self._groups.publisher.flush()
-        needed = self._declined_topics() | self._pending_topics() | self._in_use.keys()
-        for topic in [each for each in self._topics if each not in needed][:EVICTED_TOPICS]:
+        needed = self._declined_topics() | self._pending_topics() | self._pins.keys()
+        evictable = [topic for topic in self._topics if topic not in needed]
+        for topic in evictable[:EVICTED_TOPICS]:
             del self._topics[topic]
             self._groups.forget_last_values(topic)
 
@@ -143,14 +144,15 @@ class RetainedWriter:
         now_us = self._runtime.wall_ns() // 1000
         steps_us = 1000 * self._runtime.clock_steps.offset_ms()
         for message in messages:
-            self._published_at_us[topic, message.key] = min(now_us, message.timestamp * 1000 + 999) - steps_us
-            self._add(topic, [message])
+            end_of_millisecond_us = message.timestamp * 1000 + 999
+            self._published_at_us[topic, message.key] = min(now_us, end_of_millisecond_us) - steps_us
+            self._add_pending(topic, [message])
 
     def _remove_pending(self, register: RegisterId) -> None:
         del self._pending[register]
         self._published_at_us.pop(register, None)
 
-    def _add(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
+    def _add_pending(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
         for message in messages:
             self._pending[topic, message.key] = message
         self._has_pending.set()
@@ -167,7 +169,7 @@ class RetainedWriter:
         if message is not None and message.number == number:
             # Queue a copy. A write without the ttl may be in flight, and its confirmation removes the pending message
             # if that is still the same object.
-            self._add(topic, [replace(message)])
+            self._add_pending(topic, [replace(message)])
 
     def _cancel_ttl(self, register: RegisterId) -> None:
         if register in self._ttls:
@@ -175,15 +177,17 @@ class RetainedWriter:
 
     def _expire(self, topic: str, key: str) -> None:
         ttl = self._ttls.pop((topic, key))
-        self._drop(topic, key, ttl.number)
+        self._drop_from_memory(topic, key, ttl.number)
         message = self._pending.get((topic, key))
         if message is not None and message.number == ttl.number:
-            # The value is still written with its payload, so that it can correct subscribers.
+            # The value has expired before it was stored. It is still written, for subscribers whose last event is
+            # older, so its ttl must be remembered for longer.
             timer = self._runtime.loop.call_later(CORRECTION_MS / 1000, self._expire, topic, key)
             self._ttls[topic, key] = replace(ttl, timer=timer)
 
-    def _drop(self, topic: str, key: str, number: int) -> None:
-        if memory := self._memory_of(topic):
+    def _drop_from_memory(self, topic: str, key: str, number: int) -> None:
+        memory = self._memory_of(topic)
+        if memory:
             memory.discard(key, number)
 
     async def clear(self, topic: str, key: str, from_agent: int) -> None:
@@ -192,7 +196,7 @@ class RetainedWriter:
         if published is not None:
             published.flush()
         number = self._groups.publisher.next_number(topic) - 1
-        self._drop(topic, key, number)
+        self._drop_from_memory(topic, key, number)
         self._cancel_ttl((topic, key))
         self._add_published(topic, [RetainedMessage(number, self._runtime.wall_ms(), from_agent, key, b"")])
         await self.flush()
@@ -200,7 +204,7 @@ class RetainedWriter:
     def _receive_superseded(self, node_id: str, notice: ValuesSuperseded) -> None:
         if notice.incarnation == self._runtime.incarnation and self._runtime.access.may_replicate_state(node_id):
             for topic, key, number in notice.values:
-                self._drop(topic, key, number)
+                self._drop_from_memory(topic, key, number)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -213,7 +217,7 @@ class RetainedWriter:
                     await self._has_pending.wait()
             if loop.time() >= rewrite_at:
                 rewrite_at = loop.time() + REWRITE_INTERVAL_S
-                self._add_all()
+                self._rewrite_all()
             self._has_pending.clear()
             is_written = await self.flush()
             unstored = self._declined_topics()
@@ -224,10 +228,11 @@ class RetainedWriter:
             report_retained_topics(self._runtime.incidents, "typed topics", len(unstored), MAX_GROUPS)
             await asyncio.sleep(WRITE_INTERVAL_S if is_written else RETRY_S)
 
-    def _add_all(self) -> None:
+    def _rewrite_all(self) -> None:
         for topic in self._topics:
-            if memory := self._memory_of(topic):
-                self._add(topic, memory.last_records(MAX_KEYS))
+            memory = self._memory_of(topic)
+            if memory:
+                self._add_pending(topic, memory.last_records(MAX_KEYS))
 
     def _limit_pending(self) -> None:
         """Bound the pending values while the store is unavailable, by dropping those that are no longer in memory."""
@@ -258,12 +263,15 @@ class RetainedWriter:
             return all(await asyncio.gather(*(self._write(name, registers) for name, registers in by_server.items())))
 
     async def _write(self, server: str, registers: list[RegisterId]) -> bool:
+        """Write the pending values of these registers, page by page. Returns False if the server has failed."""
         channel = self._channel
         while registers:
             # The values are stamped with the server's time. The reply to an empty write tells that time.
-            time_request = partial(WriteValues, values=[])
-            if not channel.knows_clock_of(server) and not await channel.request(server, time_request):
-                return False
+            if not channel.knows_clock_of(server):
+                time_reply = await channel.request(server, partial(WriteValues, values=[]))
+                if time_reply is None:
+                    return False
+
             page: dict[RegisterId, RetainedMessage] = {}
             values = []
             size = 0
@@ -276,9 +284,11 @@ class RetainedWriter:
             reply = await channel.request(server, partial(WriteValues, values=values))
             if reply is None:
                 return False
+
             self._declined.difference_update(page)
             self._declined.update((value.topic, value.key) for value in reply.values)
             for register, message in page.items():
+                # A newer message may have become pending during the request.
                 if self._pending.get(register) is message:
                     self._remove_pending(register)
         return True
@@ -321,7 +331,9 @@ class RetainedWriter:
             self._task.cancel()
         # The other servers may be shutting down too, so the second attempt goes to this node's own disk. Each attempt
         # has its own time limit, because a server that is gone can use up all of it.
-        for server in (None, own if may_serve else None):
+        usual_servers = None
+        fallback = own if may_serve else usual_servers
+        for server in (usual_servers, fallback):
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     if self._pending:

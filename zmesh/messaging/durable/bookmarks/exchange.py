@@ -87,7 +87,7 @@ class BookmarkExchange:
         """
         wanted = Bookmark(self._journal_id, to_agent, priority, holder)
         others = [node_id for node_id in (holder, *self._trustees()) if node_id != self._runtime.node_id]
-        answers = await asyncio.gather(*(self._request(each, BookmarkAction.FETCH, [wanted]) for each in others))
+        answers = await asyncio.gather(*(self._request(node_id, BookmarkAction.FETCH, [wanted]) for node_id in others))
         answers.append(await self._find(wanted))
         # Ignore the bookmarks of an earlier machine with the same name, which never stored message ``first``.
         bookmarks = chain.from_iterable(answers)
@@ -133,7 +133,7 @@ class BookmarkExchange:
         Bookmarks about other nodes are ignored, because a false bookmark would make a sender delete messages.
         """
         if self._locator.keeps_copies(self._runtime.node_id, node_id):
-            await self._table.store([each for each in bookmarks if each.node_id == node_id])
+            await self._table.store([bookmark for bookmark in bookmarks if bookmark.node_id == node_id])
 
     async def _find(self, wanted: Bookmark) -> list[Bookmark]:
         if wanted.node_id == self._runtime.node_id:

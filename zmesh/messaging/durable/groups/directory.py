@@ -229,7 +229,9 @@ class GroupDirectory:
 
         self._keepers_version = table.version
         self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
-        self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each.incarnation)}
+        self._followed = {
+            name: keeper for name, keeper in self._followed.items() if self._is_up(name, keeper.incarnation)
+        }
         self._reported_quorums = {
             name: answer for name, answer in self._reported_quorums.items() if name in self._followed
         }
@@ -297,7 +299,9 @@ class GroupDirectory:
 
     async def _ask_keepers(self) -> None:
         keepers = [node_id for node_id in self._keepers if node_id in self._reported_quorums]
-        await asyncio.gather(*(self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers))
+        await asyncio.gather(
+            *(self._while_up(keeper, self._ask(keeper, follows=False), ANSWER_S) for keeper in keepers)
+        )
 
     async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
         """Await ``work``, but give up silently after the timeout, or when the node is gone."""
@@ -398,7 +402,8 @@ class GroupDirectory:
     async def _propagate(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
         """Wait until a change is stored and sent to ``receivers``, and until the ``earlier`` change is too."""
         flushes = [
-            self._while_up(each, self._rpc.link_to(each).flush_control_messages(), FORWARD_S) for each in receivers
+            self._while_up(node_id, self._rpc.link_to(node_id).flush_control_messages(), FORWARD_S)
+            for node_id in receivers
         ]
         await asyncio.gather(self._save(), *flushes)
         if earlier is not None:

@@ -100,7 +100,7 @@ class LetterCopies:
             ]
             async with self._lock:
                 await self._load()
-                copying = (self._apply(node_id, self._originals.get(each.key, ()), each) for each in reports)
+                copying = (self._apply(node_id, self._originals.get(report.key, ()), report) for report in reports)
                 states = await asyncio.gather(*copying)
             count += states.count(LetterState.COPIED)
         if count:
@@ -158,7 +158,7 @@ class LetterCopies:
         async with self._lock:
             await self._load()
             if letters is None and self._copies:
-                letters = [each.letter for each in await self._inbox.dead_letters() if not self.is_hidden(each)]
+                letters = [letter.letter for letter in await self._inbox.dead_letters() if not self.is_hidden(letter)]
             count = await self._inbox.purge(letters)
             self._resolve(set(letters or ()))
         return count

@@ -130,7 +130,7 @@ class LetterReporter:
 
     async def wait_for_answers(self) -> None:
         """Return when the senders that are up have answered all reports."""
-        while any(each.unanswered and self._locator.is_up(each.node_id) for each in self._senders.values()):
+        while any(sender.unanswered and self._locator.is_up(sender.node_id) for sender in self._senders.values()):
             self._answered.clear()
             await self._answered.wait()
 

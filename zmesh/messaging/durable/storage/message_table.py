@@ -418,7 +418,7 @@ class SequenceNumbers:
         """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
         original, copy = (self._read_copy(connection, table) for table in self._tables)
         for sequence in sorted(original.keys() | copy.keys()):
-            undamaged = [each for each in (original.get(sequence), copy.get(sequence)) if each is not None]
+            undamaged = [entry for entry in (original.get(sequence), copy.get(sequence)) if entry is not None]
             best = max(undamaged, key=lambda each: each.last, default=None)
             if best is None:
                 raise Unreadable(

@@ -301,7 +301,10 @@ class SlowConsumers:
 
     def largest_backlog_from(self, source: GroupSource) -> int:
         """Return the most bytes of a source that any one agent has yet to handle."""
-        return max((each.credits_held[source].size for each in self.holding if source in each.credits_held), default=0)
+        return max(
+            (consumer.credits_held[source].size for consumer in self.holding if source in consumer.credits_held),
+            default=0,
+        )
 
     def record_work(self, agent_id: int) -> None:
         """Record that a reader has finished one of the messages that it has taken from the agent's mailbox."""

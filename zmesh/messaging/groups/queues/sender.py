@@ -373,7 +373,7 @@ class QueueSender:
 
         sent = self._sent.get(outbox, {})
         # Iterate over the smaller of the two collections.
-        reported = numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers)
+        reported = numbers if len(numbers) <= len(sent) else sorted(number for number in sent if number in numbers)
         for number in reported:
             message = sent.pop(number, None)
             if message is None:
@@ -395,7 +395,9 @@ class QueueSender:
     @property
     def is_sending(self) -> bool:
         """Whether any reachable member has yet to receive a message."""
-        links = (self._links.get(each) for each in self.unacknowledged() if not self._registry.table.is_gone(each))
+        links = (
+            self._links.get(node_id) for node_id in self.unacknowledged() if not self._registry.table.is_gone(node_id)
+        )
         return any(link is not None and link.is_reachable for link in links)
 
     def unacknowledged(self) -> Counter[str]:
@@ -408,7 +410,7 @@ class QueueSender:
         """Return the messages that a node has not acknowledged, and that no other node has been sent instead."""
         if outbox.closed is not None:
             return []
-        stranded = {each.number: each for each in self._stranded.get(outbox, ()) if each.outbox is outbox}
+        stranded = {message.number: message for message in self._stranded.get(outbox, ()) if message.outbox is outbox}
         messages = stranded | self._split_runs(outbox)
         return [message for number, message in messages.items() if not outbox.is_acknowledged(number)]
 
