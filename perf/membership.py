@@ -39,7 +39,8 @@ from zmesh.registry.protocol.codec import encode_membership, encode_record
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Heartbeat, MembershipMessage, ProbeOutcome, Proposal, SendToNode, signed
-from zmesh.registry.protocol.view import NodeKind, RecordStore
+from zmesh.registry.protocol.record_store import RecordStore
+from zmesh.registry.protocol.view import NodeKind
 from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
 from zmesh.testing.environment.control_plane import make_record
 

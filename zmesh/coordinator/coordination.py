@@ -1,4 +1,13 @@
-"""``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh."""
+"""``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
+
+``Coordination`` creates these objects, and keeps a list of the work that this node has registered. It passes two kinds
+of news on to that work: that another node has died or returned, and that this node is *draining*, which means that it
+hands its work over to other nodes. There are three kinds of work:
+
+- A *singleton* is a task that runs on one node at a time (``singletons.py``). Periodic tasks are singletons too.
+- *Keyed agents* are virtual actors (``keyed/``). Their keys are hashed into *slots*, which are divided among the nodes.
+- A ``Drainable`` is the work of a higher layer, such as jobs.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +119,11 @@ def _parent_of(key: str) -> str:
 
 
 def _holder_of(prefix: str, queue_key: str, candidates: list[KeyValue]) -> Holder:
-    """Describe the first of the candidates that queue for one lock, election or singleton."""
+    """Describe the first of the candidates that queue for one lock, election or singleton.
+
+    Each candidate has a key below ``queue_key`` in the Raft store. For example, ``queue_key`` is "~lock/door" for a
+    lock, "~leader/web" for an election, and "~work/backup/queue" for a singleton. ``prefix`` is its first part.
+    """
     first = min(candidates, key=queue_position)
     kind = prefix.strip("~/")
     name = queue_key.removeprefix(prefix).removesuffix(QUEUE)
@@ -163,6 +176,8 @@ class Coordination(Locks):
         self._is_draining = False
         self._has_left = False
 
+    # -- locks and elections -------------------------------------------------------------------------------------------
+
     def leader(self, group: str) -> Election:
         """Return the leader election with this group name. Raises ``UsageError`` if the name is invalid."""
         return Election(self._store, f"{LEADER}/{checked_lock_name(group)}/", self._label)
@@ -177,10 +192,11 @@ class Coordination(Locks):
         for prefix in LOCKS:
             items, _ = await self._store.items(prefix, timeout_s)
             if prefix == WORK:
+                # This prefix also has schedules and other records. Keep only the queues of singletons.
                 items = [item for item in items if _parent_of(item.key).endswith(QUEUE)]
             # The keys of all candidates for one lock have the same parent.
-            for name, queue in groupby(items, lambda item: _parent_of(item.key)):
-                found.append(_holder_of(prefix, name, list(queue)))
+            for queue_key, candidates in groupby(items, lambda item: _parent_of(item.key)):
+                found.append(_holder_of(prefix, queue_key, list(candidates)))
         return found
 
     # -- partitions ----------------------------------------------------------------------------------------------------
@@ -288,6 +304,7 @@ class Coordination(Locks):
         if not self._is_draining:
             singleton.begin()
             try:
+                # Wait for the first attempt to join the queue, so that the caller learns of a refusal.
                 await singleton.known()
             # If this call fails, the caller gets no handle to stop the singleton with, so stop it here.
             except BaseException:
@@ -333,18 +350,7 @@ class Coordination(Locks):
     ) -> tuple[Keyed, Agent]:
         """Create and start the keyed agents. Also returns the ordinary agent that receives the requests of all keys."""
         self._check_joined()
-        if checked_lock_name(name) in self._keyed:
-            raise UsageError(
-                f"the keyed agents (virtual actors) {name!r} are already registered on this node: reuse the object "
-                "that the first keyed() call returned"
-            )
-        is_plain = callable(factory) and not inspect.iscoroutinefunction(factory)
-        if factory is not None and not is_plain:
-            raise UsageError(
-                "the factory of a keyed agent (virtual actor) must be a class or a plain function that takes a key and "
-                f"its state, not {factory!r:.80}"
-            )
-        check_seconds(idle_s=idle_s)
+        self._check_keyed_arguments(name, factory, idle_s)
         keyed = cls(
             name,
             factory,
@@ -363,7 +369,17 @@ class Coordination(Locks):
             self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
         self._watch_nodes_once()
-        agent = self._agent_manager.register(None, (), handler or keyed.answer, {KEYED: name}, None, 1)
+
+        # One ordinary agent receives the requests of all keys. Its mailbox gets no concurrency limit, so that a slow
+        # key does not block the others.
+        agent = self._agent_manager.register(
+            agent_id=None,
+            capabilities=(),
+            handler=handler or keyed.answer,
+            metadata={KEYED: name},
+            health=None,
+            weight=1,
+        )
         self._mailboxes[agent.agent_id].make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_draining)
@@ -375,6 +391,20 @@ class Coordination(Locks):
             raise
         return keyed, agent
 
+    def _check_keyed_arguments(self, name: str, factory: Factory | None, idle_s: float) -> None:
+        if checked_lock_name(name) in self._keyed:
+            raise UsageError(
+                f"the keyed agents (virtual actors) {name!r} are already registered on this node: reuse the object "
+                "that the first keyed() call returned"
+            )
+        is_plain = callable(factory) and not inspect.iscoroutinefunction(factory)
+        if factory is not None and not is_plain:
+            raise UsageError(
+                "the factory of a keyed agent (virtual actor) must be a class or a plain function that takes a key and "
+                f"its state, not {factory!r:.80}"
+            )
+        check_seconds(idle_s=idle_s)
+
     def _check_joined(self) -> None:
         self._thread.check()
         if self._has_left:
@@ -382,6 +412,8 @@ class Coordination(Locks):
                 "this node has left the mesh: join again, then register its singletons, periodic tasks and keyed "
                 "agents again"
             )
+
+    # -- changes of the membership -------------------------------------------------------------------------------------
 
     def renumbered(self) -> None:
         """Internal. Re-register the keyed agents after this node's incarnation number has changed.
@@ -392,6 +424,7 @@ class Coordination(Locks):
             keyed.rename(self._processes.own())
 
     def _watch_nodes_once(self) -> None:
+        """Start to follow the liveness of other nodes. A node that registers no work never needs to."""
         if not self._is_watching_nodes:
             self._is_watching_nodes = True
             self._links.on_disconnected.append(self._node_changed)
@@ -415,7 +448,7 @@ class Coordination(Locks):
         for work in self._drainables:
             work.nodes_changed()
 
-    # -- maintenance ---------------------------------------------------------------------------------------------------
+    # -- draining and leaving ------------------------------------------------------------------------------------------
 
     async def rest(self) -> None:
         """Internal. Start draining this node, and wait until its singletons and keyed agents have stopped.
@@ -431,7 +464,7 @@ class Coordination(Locks):
 
     @property
     def unfinished(self) -> int:
-        """Internal. The number of singletons, jobs and keyed-agent shards that this node still runs."""
+        """Internal. The number of singletons, jobs and slots of keyed agents that this node still runs."""
         singletons = sum(1 for singleton in self._singletons.values() if singleton.is_running)
         slots = sum(keyed.owned for keyed in self._keyed.values())
         jobs = sum(work.unfinished for work in self._drainables)
@@ -449,7 +482,8 @@ class Coordination(Locks):
             await asyncio.gather(asyncio.wait((draining,), timeout=timeout_s), *leaving)
             if not draining.done():
                 singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
-                names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
+                keyed_agents = [keyed.name for keyed in self._keyed.values() if keyed.owned]
+                names = ", ".join(singletons + keyed_agents)
                 logger.warning("this node is shutting down with work still running: %s", names)
                 draining.cancel()
         # Keyed agents are stopped even if this call is cancelled.
@@ -521,6 +555,7 @@ def keep_last_keys(coordination: Coordination, *, is_on: bool) -> None:
 
 
 def owned_slots(coordination: Coordination) -> int:
+    """Count the slots of keyed agents that this node has not handed over yet."""
     return sum(keyed.owned for keyed in coordination._keyed.values())
 
 

@@ -15,6 +15,10 @@ node may in fact be alive, so these rules ensure that two nodes never work at on
 
 ``validity_s`` grows while renewals are slow (``leases.py``). Work that crashes its process is delayed
 (``crash_backoff.py``).
+
+Start reading at ``Singleton._compete``, which repeats these stages: queue for the lock, wait for the previous holder
+(``_begin_term``), run the work (``_run_term``), and clean up (``_end_term``). To *settle* is to record in the store
+that the work has ended on this node, so that other nodes do not count it as a crash.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ logger = logging.getLogger("zmesh.work")
 VALIDITY_S: Final = 0.6
 # The validity is at least this fraction of ``dead_after_s``, because a renewal takes longer on slow links.
 VALIDITY_FRACTION: Final = 0.3
+# The candidates for a singleton have their keys below "~work/NAME/queue" in the Raft store.
 QUEUE: Final = "/queue"
 # The holder checks at this interval whether its lease has been renewed.
 LEASE_CHECK_S: Final = 0.1
@@ -66,7 +71,7 @@ HEALTHY_AFTER_S: Final = 600.0
 # example when a partition cancels it. The crashes are then no longer consecutive.
 HARMLESS_AFTER_S: Final = 5.0
 # Work that is still running this long after its cancellation is reported.
-ENDING_S: Final = 10.0
+SLOW_CANCELLATION_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -183,7 +188,15 @@ class SingletonWork(Protocol):
 
 
 class ContinuousWork:
-    """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term."""
+    """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term.
+
+    Each call is recorded in the store as an *attempt*, so that other nodes can tell if it has crashed its process (see
+    ``CrashBackoff``). Earlier crashes are forgiven in three cases:
+
+    - The function returns while this node holds the term.
+    - It ends in another way after at least ``HARMLESS_AFTER_S``, and has neither blocked nor ended its process.
+    - It keeps running for ``HEALTHY_AFTER_S``.
+    """
 
     def __init__(self, work: Work, store: StrongStore, backoff: CrashBackoff, incidents: IncidentLog) -> None:
         self._work = work
@@ -191,22 +204,23 @@ class ContinuousWork:
         self._backoff = backoff
         self._tasks = Tasks(incidents)
         # The work has ended harmlessly, and ``settle`` has yet to record that in the store.
-        self._has_ended_well = False
-        # If the function returned after blocking beyond its lease, the next term does not call it again.
-        self._is_done = False
+        self._should_reset_backoff = False
+        # A function that has returned is not called again while its term lasts. If it has blocked the event loop beyond
+        # the lease, that term is about to end, so this flag keeps the next term from repeating the finished work.
+        self._skips_next_term = False
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
         backoff = self._backoff
-        if self._is_done:
-            self._is_done = False
+        if self._skips_next_term:
+            self._skips_next_term = False
             return
+
         await backoff.reload()
         helpers = [self._tasks.spawn(backoff.report_hanging())]
         has_started = False
         try:
             await backoff.wait_for_backoff()
-            writes = backoff.start_writes(term)
-            await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
+            await self._record_attempt(term)
             helpers.append(self._tasks.spawn(self._reset_backoff_later()))
             has_started = True
             await self._call(term, ending)
@@ -214,23 +228,31 @@ class ContinuousWork:
             if has_started:
                 # The user's function has started, so the error comes from that function.
                 raise
-            # This node notices the loss later than the store does.
+            # The store has rejected the attempt. Wait until this node also notices that the term is lost.
             await term.lost()
             return
         finally:
             for task in helpers:
                 task.cancel()
-        if not is_cancelled() and not term.is_lost:
-            self._has_ended_well = True
-            self._is_done = backoff.is_at_fault
+
+        has_returned_normally = not is_cancelled() and not term.is_lost
+        if has_returned_normally:
+            self._should_reset_backoff = True
+            self._skips_next_term = backoff.is_at_fault
             await retry_until_available(self.settle, ANSWER_S, backoff=STEADY_BACKOFF)
+
+    async def _record_attempt(self, term: Lock) -> None:
+        """Store that this node is about to call the function. Raises ``LockLost`` if the term has ended."""
+        writes = self._backoff.start_writes(term)
+        await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
 
     async def _call(self, term: Lock, ending: asyncio.Event) -> None:
         began = self._store.clock()
         try:
             await self._backoff.call(self._work, term, ending)
         finally:
-            self._has_ended_well = self._store.clock() - began >= HARMLESS_AFTER_S and not self._backoff.is_at_fault
+            took_s = self._store.clock() - began
+            self._should_reset_backoff = took_s >= HARMLESS_AFTER_S and not self._backoff.is_at_fault
 
     async def _reset_backoff_later(self) -> None:
         await asyncio.sleep(HEALTHY_AFTER_S)
@@ -245,9 +267,9 @@ class ContinuousWork:
             self._backoff.cleared(has_ended=has_ended)
 
     async def settle(self, timeout_s: float) -> None:
-        if self._has_ended_well:
+        if self._should_reset_backoff:
             await self._reset_backoff(timeout_s, has_ended=True)
-            self._has_ended_well = False
+            self._should_reset_backoff = False
         await self._backoff.settle(timeout_s)
 
 
@@ -304,7 +326,7 @@ class Singleton:
         self._predecessor: KeyValue | None = None
         # This is resolved when the first attempt to join the queue has succeeded or failed.
         self._registered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pause_s = FAILURE_BACKOFF.first_s
+        self._failure_backoff_s = FAILURE_BACKOFF.first_s
         self._recovery_timer: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
@@ -344,6 +366,7 @@ class Singleton:
             if self._settling_task is not None:
                 self._settling_task.cancel()
             self._competing_task = self._tasks.supervise(f"work {self.name}", self._compete)
+            # The store's ``absence`` says why it is unavailable, and is "" while it works.
             self._store.on_absence.append(self._report_blocked)
             self._report_blocked(self._store.absence)
 
@@ -362,12 +385,14 @@ class Singleton:
         await self._registered
 
     def _on_queued(self, predecessor: KeyValue | None) -> None:
+        """Handle the lock's notice that this node is in the queue, directly behind ``predecessor``."""
         self._predecessor = predecessor
         self._report_blocked("")
         self.nodes_changed()
         self._finish_registration()
 
     def _finish_registration(self, error: NetworkError | None = None) -> None:
+        """Wake the caller of ``known``. It gets only refusals and usage errors, because other errors are retried."""
         if not self._registered.done():
             if isinstance(error, Refused | UsageError):
                 self._registered.set_exception(error)
@@ -382,7 +407,15 @@ class Singleton:
         while True:
             # Read the identity each time, because it changes if the node takes a new incarnation.
             own = self._own_process().encode()
-            term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._validity_s)
+            term = Lock(
+                self._store,
+                self._queue,
+                self._ttl_s,
+                timeout_s=None,
+                value=own,
+                queued=self._on_queued,
+                trust_s=self._validity_s,
+            )
             failure: BaseException | None = None
             try:
                 await self._work.settle(ANSWER_S)
@@ -395,7 +428,7 @@ class Singleton:
                 self._predecessor = None
                 await finished(term.release())
             if failure is None:
-                self._pause_s = FAILURE_BACKOFF.first_s
+                self._failure_backoff_s = FAILURE_BACKOFF.first_s
             else:
                 await self._back_off(failure)
 
@@ -417,18 +450,18 @@ class Singleton:
             return
         is_revoking = self._revoking_task is not None and not self._revoking_task.done()
         if not is_revoking and self._dead_predecessor():
-            self._revoking_task = self._tasks.spawn(self._revoke_dead_predecessors(), f"queue for {self.name}")
+            self._revoking_task = self._tasks.spawn(self._revoke_with_retries(), f"queue for {self.name}")
 
     def _dead_predecessor(self) -> KeyValue | None:
         entry = self._predecessor
         return entry if entry is not None and self._is_gone(process_of(entry)) else None
 
-    async def _revoke_dead_predecessors(self) -> None:
+    async def _revoke_with_retries(self) -> None:
         # If the store refuses to revoke the leases, they expire by themselves.
         with suppress(NetworkError):
-            await retry_until_available(self._remove_dead_predecessors, backoff=STEADY_BACKOFF)
+            await retry_until_available(self._revoke_dead_predecessors, backoff=STEADY_BACKOFF)
 
-    async def _remove_dead_predecessors(self) -> None:
+    async def _revoke_dead_predecessors(self) -> None:
         while entry := self._dead_predecessor():
             process = process_of(entry)
             logger.info(
@@ -437,6 +470,8 @@ class Singleton:
             await self._store.revoke(entry.lease, ANSWER_S)
             if self._predecessor is entry:
                 self._predecessor = None
+
+    # -- one term ------------------------------------------------------------------------------------------------------
 
     async def _begin_term(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started.
@@ -450,13 +485,16 @@ class Singleton:
         marker = await self._store.value(self._marker_key, ANSWER_S)
         if marker is not None:
             # The markers of earlier versions contain no validity.
-            _, _, validity_s = process_of(marker).partition(" trust ")
+            _, _, validity_s = marker.value.decode(errors="replace").partition(" trust ")
+            # The factor ``GRACE`` allows for clocks that run at slightly different speeds.
             await asyncio.sleep(acquired_at + float(validity_s or VALIDITY_S) * GRACE - self._store.clock())
         adaptive_lease = AdaptiveLease(
             self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
         )
         await adaptive_lease.store_first()
-        # On a slow store, ``_run_term`` would give up before the validity has adapted, and so would every next holder.
+
+        # On a slow store, renewals may expire before they arrive. Lengthen the validity until one arrives in time.
+        # Otherwise ``_run_term`` would give up, and so would every later holder.
         while not term.is_held and not term.is_lost:
             await asyncio.sleep(LEASE_CHECK_S / 5)
             await adaptive_lease.extend()
@@ -465,30 +503,6 @@ class Singleton:
     def _marker_writes(self, validity_s: float) -> tuple[Put]:
         """Return the write that marks the work as running, and tells the next holder how long it must wait."""
         return (Put(self._marker_key, b"%s trust %g" % (self._own_process().encode(), validity_s)),)
-
-    async def _back_off(self, failure: BaseException) -> None:
-        logger.error("the singleton %s has failed", self.name, exc_info=failure)
-        release_locals(failure)
-        reason = (
-            f"{self.name} has failed on this node, and will restart on another node, or here in {self._pause_s:g} s: "
-            f"{type(failure).__name__}: {failure}"
-        )
-        self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
-        if self._recovery_timer is not None:
-            self._recovery_timer.cancel()
-        self._recovery_timer = asyncio.get_running_loop().call_later(
-            self._pause_s + RECOVERED_S, self._end_failure_incident
-        )
-        await asyncio.sleep(self._pause_s)
-        self._pause_s = FAILURE_BACKOFF.longer(self._pause_s)
-
-    def _end_failure_incident(self) -> None:
-        if self._recovery_timer is not None:
-            self._recovery_timer.cancel()
-            self._recovery_timer = None
-            self._incidents.end(IncidentKind.WORK_FAILED, source=self.name)
-
-    # -- the work ------------------------------------------------------------------------------------------------------
 
     async def _run_term(self, term: Lock, adaptive_lease: AdaptiveLease) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
@@ -521,18 +535,8 @@ class Singleton:
 
     async def _end_term(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
         """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
-        deadline = self._store.clock() + ENDING_S
         was_done = work.done()
-        while not work.done():
-            await asyncio.wait((work,), timeout=LEASE_CHECK_S)
-            if not work.done() and (term.is_lost or self._store.clock() > deadline):
-                others = "may have started it" if term.is_lost else "cannot start it"
-                reason = (
-                    f"{self.name} is still running on this node after it was cancelled, and another node {others}: "
-                    "make the function exit when it is cancelled"
-                )
-                self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
-        self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
+        await self._wait_for_exit(work, term)
         adapting.cancel()
         error = None if was_done or work.cancelled() else work.exception()
         if error is not None:
@@ -543,6 +547,45 @@ class Singleton:
         if term.is_held:
             with suppress(NetworkError):
                 await change(self._store, (), (Delete(self._marker_key),), ANSWER_S, term.fence)
+
+    async def _wait_for_exit(self, work: asyncio.Task[None], term: Lock) -> None:
+        """Wait for cancelled work to end, and report an incident if it outlasts the term or takes too long."""
+        deadline = self._store.clock() + SLOW_CANCELLATION_S
+        while not work.done():
+            await asyncio.wait((work,), timeout=LEASE_CHECK_S)
+            if not work.done() and (term.is_lost or self._store.clock() > deadline):
+                others = "may have started it" if term.is_lost else "cannot start it"
+                reason = (
+                    f"{self.name} is still running on this node after it was cancelled, and another node {others}: "
+                    "make the function exit when it is cancelled"
+                )
+                self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
+        self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
+
+    # -- failures of the work ------------------------------------------------------------------------------------------
+
+    async def _back_off(self, failure: BaseException) -> None:
+        """Report that the work has raised an exception, and pause before this node queues again."""
+        logger.error("the singleton %s has failed", self.name, exc_info=failure)
+        release_locals(failure)
+        reason = (
+            f"{self.name} has failed on this node, and will restart on another node, or here in "
+            f"{self._failure_backoff_s:g} s: {type(failure).__name__}: {failure}"
+        )
+        self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
+        if self._recovery_timer is not None:
+            self._recovery_timer.cancel()
+        self._recovery_timer = asyncio.get_running_loop().call_later(
+            self._failure_backoff_s + RECOVERED_S, self._end_failure_incident
+        )
+        await asyncio.sleep(self._failure_backoff_s)
+        self._failure_backoff_s = FAILURE_BACKOFF.longer(self._failure_backoff_s)
+
+    def _end_failure_incident(self) -> None:
+        if self._recovery_timer is not None:
+            self._recovery_timer.cancel()
+            self._recovery_timer = None
+            self._incidents.end(IncidentKind.WORK_FAILED, source=self.name)
 
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:

@@ -28,7 +28,7 @@ from zmesh.node.own_record import OwnRecord
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security import PolicyStatus
-from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, holders
+from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, ca_rulings
 from zmesh.security.ca.inventory import named_roles, role_warnings
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.policy.terms import term_of
@@ -189,7 +189,7 @@ class Administrator:
             AuthorityMember(node_id=name, is_founding=part is AuthorityPart.FOUNDING, is_there=True)
             for name, part in sorted(announced.items())
         ]
-        for ruling in holders(self._home.open_rulings()):
+        for ruling in ca_rulings(self._home.open_rulings()):
             if ruling.name not in announced:
                 # A node may be up without being in ``announced``: it takes some seconds to announce a new delegation.
                 is_up = ruling.name in up

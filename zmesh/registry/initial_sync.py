@@ -36,10 +36,17 @@ class InitialSync:
     """Lets a node that has just started wait until it knows the mesh.
 
     Right after the start, the registry is empty although other nodes may be running. A call made then would fail with
-    "unknown agent". So callers first wait here, in two stages: until the expected nodes have been *met* (``are_met``),
-    and until those have named all others and the registry lists them (``is_complete``). Both stages end after a
-    timeout, because expected nodes may be down. A caller with a timeout of its own can wait longer, for as long as
-    ``undiscovered`` names a node.
+    "unknown agent". So callers first wait here, in two stages:
+
+    1. The *meeting* lasts until the registry lists as many other nodes as this node expects (``are_met``).
+    2. In the *gossip* stage, those nodes name all other members. A named node is *awaited* until it appears in the
+       registry. When all have appeared, the sync is complete (``is_complete``).
+
+    Both stages end after a timeout, because expected nodes may be down. A caller with a timeout of its own can wait
+    longer, for as long as ``undiscovered`` names a node.
+
+    Agents are also missing for a while when a supervisor (``zmesh-node --workers``) starts or replaces its worker
+    processes. ``wait_for_reload`` and ``wait_for_subscribers`` bridge that time.
     """
 
     def __init__(
@@ -68,21 +75,26 @@ class InitialSync:
         # These hold the last result of ``count_expected``, and the time at which to call it again.
         self._expected = 0
         self._are_local = False
-        self._count_at = 0.0
-        self._are_met = False
-        # By this time, the nodes that were met should have named all others. It is 0 unless the expected nodes were
-        # met.
-        self._gossiped_at = 0.0
+        self._recount_at = 0.0
+
+        self._is_meeting_over = False
+        # The gossip stage lasts at least until this time. None means that there is no such stage, because no nodes were
+        # expected, or they have not been met.
+        self._gossip_ends_at: float | None = None
         # These nodes were awaited when the gossip ended, and have not reached the registry yet.
         self._unreported: set[str] | None = None
         # This caches the result of ``is_complete`` from the last ``wait_for_agent``.
         self._was_complete = False
+
+        # This maps each supervisor that is reloading to the prefix of its workers' names. The registry updates it.
         self._reloads = registry.table.index.reloads
         self._subscribers_due = self._began_at + max(SUBSCRIBERS_STARTUP_S, least_wait_s)
         # The lock makes publishers resume in the order in which they began to wait.
         self._publishing = asyncio.Lock()
         # A supervisor sets this while its first workers are starting.
         self.awaits_workers = False
+
+    # -- the progress of the sync --------------------------------------------------------------------------------------
 
     @property
     def is_synced(self) -> bool:
@@ -92,35 +104,47 @@ class InitialSync:
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
         now = self._clock()
-        if self._are_met or now >= self._deadline:
-            self._are_met = True
+        if self._is_meeting_over or now >= self._deadline:
+            self._is_meeting_over = True
             return True
 
-        # Count repeatedly, because some of the expected nodes may be about to leave.
-        if now >= self._count_at:
-            self._expected, self._are_local = self._count_expected()
-            # Counting reads files. A node that waits for a slow remote one must not add to the load.
-            recount_s = RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at)
-            self._count_at = now + recount_s
+        if now >= self._recount_at:
+            self._recount(now)
+        if self._are_expected_listed():
+            self._is_meeting_over = True
+            if self._expected:
+                self._gossip_ends_at = now + GOSSIP_S
+        elif not self._may_still_answer(now):
+            self._is_meeting_over = True
+        return self._is_meeting_over
 
-        # The records include this node's own.
-        has_met = len(self._registry.records_up()) > self._expected
-        self._are_met = has_met or not self._may_come(now)
-        self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0
-        return self._are_met
+    def _recount(self, now: float) -> None:
+        """Count the expected nodes again, because some of them may have left."""
+        self._expected, self._are_local = self._count_expected()
+        # Counting reads files. A node that waits for a slow remote one must not add to the load.
+        recount_s = RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at)
+        self._recount_at = now + recount_s
 
-    def _may_come(self, now: float) -> bool:
+    def _are_expected_listed(self) -> bool:
+        other_nodes = len(self._registry.records_up()) - 1
+        return other_nodes >= self._expected
+
+    def _may_still_answer(self, now: float) -> bool:
         """Whether an expected node that has not been met may still answer."""
         return self._are_local or now < self._began_at + MEETING_S or bool(self._awaited())
 
     def is_complete(self) -> bool:
         """Whether the nodes that were met have named all others, and those are in the registry."""
         now = self._clock()
-        if not self.are_met() or now < self._gossiped_at:
+        if not self.are_met():
             return False
-        # If the first stage has ended without a meeting, there is no gossip to wait for.
-        if not self._gossiped_at or now >= self._deadline:
+        if self._gossip_ends_at is None:
             return True
+        if now < self._gossip_ends_at:
+            return False
+        if now >= self._deadline:
+            return True
+
         # Wait only for the nodes that were awaited at the first check, and not for those that are found later.
         if self._unreported is None:
             self._unreported = self._awaited()
@@ -154,6 +178,8 @@ class InitialSync:
                 return left_s
         return 0.0
 
+    # -- waiting -------------------------------------------------------------------------------------------------------
+
     async def wait(self) -> None:
         """Wait until the expected nodes have been met, or have had enough time."""
         await self._wait(self.are_met, inf)
@@ -161,13 +187,15 @@ class InitialSync:
     async def wait_until_complete(self) -> bool:
         """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
         await self._wait(self.is_complete, inf)
-        return self._has_met_all()
+        return self._ended_without_timeout()
 
-    def _has_met_all(self) -> bool:
+    def _ended_without_timeout(self) -> bool:
         """Whether the sync has ended because all expected nodes are listed, and not because of a timeout."""
-        if not self._gossiped_at and len(self._registry.records_up()) <= self._expected:
+        if self._gossip_ends_at is None and not self._are_expected_listed():
             return False
-        return not (self._unreported and self._unreported & self._awaited())
+        if not self._unreported:
+            return True
+        return self._unreported.isdisjoint(self._awaited())
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
@@ -178,6 +206,7 @@ class InitialSync:
 
     async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
         """While a supervisor starts or replaces its workers, wait for the agent ``to``, which they may provide."""
+        # First wait for this node's own first workers, and then for the reloads of any supervisor.
         if self.awaits_workers and isinstance(to, Capability):
             ends_at = self._clock() + timeout_s
             limit_s = MAX_RELOAD_S if timeout_s == inf else timeout_s

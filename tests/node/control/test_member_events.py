@@ -20,7 +20,7 @@ from zmesh.node.control.member_events import MemberNotices
 from zmesh.registry.control_events import PeerNotice
 from zmesh.registry.protocol.codec import encode_membership, encode_record
 from zmesh.registry.protocol.messages import ViewNotice
-from zmesh.registry.protocol.view import record_hash_of
+from zmesh.registry.protocol.record_store import record_hash_of
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
 
 Kind = MemberEventKind

@@ -7,10 +7,10 @@ import random
 from zmesh.base.records import MAX_RELAYS, Contact
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 from zmesh.registry.protocol.relay_selection import (
-    FAILED_S,
     IDLE_S,
     MAX_QUESTIONS,
     STALE_S,
+    TUNNEL_TIMEOUT_S,
     AskDialBack,
     CloseTunnel,
     OpenTunnel,
@@ -206,7 +206,7 @@ def test_each_dead_end_is_reported_with_its_cause():
     laptop.old.add("old")
     laptop.closed.add("closed")
     laptop.suspect_unreachable("old", "declining", "closed")
-    laptop.wait(FAILED_S)
+    laptop.wait(TUNNEL_TIMEOUT_S)
     told = {each.node_id: each for each in laptop.told(PeerCannotDial)}
     assert told["old"].answer is None
     assert (told["declining"].answer.failure, told["declining"].relay) == ("nothing answers", None)

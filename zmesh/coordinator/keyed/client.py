@@ -7,6 +7,10 @@ a node that runs the agents. ``table.py`` tracks the owners, ``host.py`` takes a
 On each host, one ordinary agent receives the requests for all keys, so the keys share its buffer. To keep a busy key
 from filling that buffer, a sender limits its unanswered requests for each key to ``KEY_WINDOW_BYTES``. This limit is
 the key's *window*. Further requests wait on the sending node.
+
+Slots move between hosts, so a request may reach a host that no longer serves its key. That host answers ``NOT_HERE``,
+and the sender tries again until it finds the next owner. Slots cannot move while the Raft store is unavailable. During
+such an outage, ``store.absence`` holds the reason; otherwise it is empty.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore
 
 __all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
 
-KEY_BYTES: Final = 255
+MAX_KEY_BYTES: Final = 255
 # By default, an agent ends after this time without a message.
 IDLE_S: Final = 300.0
 # A leaving node answers late requests with ``NOT_HERE`` for this long.
@@ -65,21 +69,21 @@ ABSENT_S: Final = 3.0
 # One key's window is a 64th of what a node buffers by default for the handlers of one link.
 KEY_WINDOW_BYTES: Final = 256 * 1024
 # Each request counts this much in addition to its size, so that about 256 small requests fill the window.
-REQUEST_BYTES: Final = 1024
-# An agent's answer begins with this byte, which is followed by the result.
-HERE: Final = 0
+REQUEST_OVERHEAD_BYTES: Final = 1024
+# The first byte of a host's answer has this value if the agent has handled the request. The result follows.
+SERVED_BYTE: Final = 0
 # A request begins with one byte for the length of its key, and then the key. Length 0 introduces a ``DeadlockProbe``.
-LENGTHS: Final = [bytes((size,)) for size in range(KEY_BYTES + 1)]
+LENGTH_PREFIXES: Final = [bytes((size,)) for size in range(MAX_KEY_BYTES + 1)]
 
 
-def _encoded(key: object) -> bytes:
+def _encode_key(key: object) -> bytes:
     """Encode a key. Raises ``UsageError``."""
     try:
         data = key.encode() if isinstance(key, str) else b""
     except UnicodeEncodeError:
         data = b""
-    if not 0 < len(data) <= KEY_BYTES:
-        raise UsageError(f"a key must be a string of 1 to {KEY_BYTES} bytes, not {key!r:.80}")
+    if not 0 < len(data) <= MAX_KEY_BYTES:
+        raise UsageError(f"a key must be a string of 1 to {MAX_KEY_BYTES} bytes, not {key!r:.80}")
     return data
 
 
@@ -156,7 +160,7 @@ class KeyedAgents:
             RequestTimeout: No answer came in time, or agents are waiting for each other in a deadlock.
             MinorityPartition: The Raft store is unavailable.
         """
-        data = _encoded(key)
+        data = _encode_key(key)
         user_timeout_s = timeout_s
         if timeout_s is None:
             timeout_s = self._request_timeout_s
@@ -164,21 +168,24 @@ class KeyedAgents:
             check_seconds(timeout_s=timeout_s)
         try:
             slot = self._slots[crc32(data) % SLOTS]
-            request = LENGTHS[len(data)] + data + payload
+            request = LENGTH_PREFIXES[len(data)] + data + payload
         except TypeError:
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
         used = self._window_used.get(key, 0)
-        target = slot.target
+        target = slot.target  # The id of the host's agent is 0 while the slot has no live owner.
+
+        # If the caller is itself a keyed agent, it is in a *turn*: it handles no other message until this one is done.
+        # Its request could therefore deadlock, and runs under deadlock detection.
         turn = TURN.get()
-        # A request from within another keyed agent could deadlock, so it runs under deadlock detection.
         if turn is not None and not turn.is_over:
             ask = partial(self._request_with_retries, key, slot, request, began, timeout_s, idempotent=idempotent)
             return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
-        agent = self._agent
+
         # The hot path inlines the first attempt of ``_request_with_retries``.
+        agent = self._agent
         if target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None:
-            size = len(request) + REQUEST_BYTES
+            size = len(request) + REQUEST_OVERHEAD_BYTES
             self._window_used[key] = used + size
             try:
                 answer = await agent.request(target, request, timeout_s=timeout_s)
@@ -189,14 +196,15 @@ class KeyedAgents:
                 raise self._reword_error(error, key, target, self._limit_timeout(began, timeout_s)) from None
             else:
                 reply = answer.payload
-                if reply[0] == HERE:
+                if reply[0] == SERVED_BYTE:
                     answer.payload = reply[1:]
                     return answer
             finally:
-                # This inlines ``_release``, to save a call in the usual case.
+                # This inlines ``_release_window``, to save a call in the usual case.
                 used = self._window_used.pop(key) - size
                 if used or self._queued:
-                    self._admit(key, used)
+                    self._admit_queued(key, used)
+
         with marking_user_timeout(user_timeout_s):
             return await self._request_with_retries(key, slot, request, began, timeout_s, idempotent=idempotent)
 
@@ -206,8 +214,8 @@ class KeyedAgents:
         """Wait for room in the key's window, and repeat the request until the slot has its next owner."""
         timeout_s = self._limit_timeout(began, timeout_s)
         deadline = began + timeout_s
-        size = len(request) + REQUEST_BYTES
-        if not await self._acquire(key, size, deadline):
+        size = len(request) + REQUEST_OVERHEAD_BYTES
+        if not await self._acquire_window(key, size, deadline):
             raise self._timeout_error(key, timeout_s)
         try:
             while (left_s := deadline - self._clock()) > 0:
@@ -224,7 +232,7 @@ class KeyedAgents:
                         if not (idempotent and _is_lost(error)):
                             raise self._reword_error(error, key, target, timeout_s) from None
                     else:
-                        if answer.payload[0] == HERE:
+                        if answer.payload[0] == SERVED_BYTE:
                             answer.payload = answer.payload[1:]
                             return answer
                 self._fail_if_unservable(key, slot)
@@ -232,7 +240,7 @@ class KeyedAgents:
                     async with asyncio.timeout(min(WAIT_S, left_s)):
                         await changed.wait()
         finally:
-            self._release(key, size)
+            self._release_window(key, size)
         raise self._timeout_error(key, timeout_s)
 
     def _limit_timeout(self, began: float, timeout_s: float) -> float:
@@ -246,24 +254,32 @@ class KeyedAgents:
             raise MinorityPartition(
                 f"the request was not delivered to {AgentKey(self.name, key)}: {self._store.absence}"
             )
-        turn = TURN.get()
-        is_own = slot.owner == self._own_agent.agent_id
-        # A draining node waits for its agents to finish, so an agent that waits here would block the drain.
-        blocks_drain = self._ask_host_for_slots() and turn is not None and not turn.is_over
-        is_owner_closing = self._is_closing and is_own
-        needs_other_host = blocks_drain or self._is_leaving
-        if is_owner_closing or (needs_other_host and not self._has_available_host):
+        is_owned_here = slot.owner == self._own_agent.agent_id
+        self._claim_free_slots()
+        if (self._is_closing and is_owned_here) or (self._would_block_drain() and not self._has_available_host):
             raise PeerLost(
                 f"the request was not delivered to {AgentKey(self.name, key)}: this node is draining or shutting "
                 "down, and no other node has taken over the key"
             )
 
-    def _ask_host_for_slots(self) -> bool:
-        """Tell this node's host that a request has found no owner. Returns whether the host refuses all slots."""
-        if self._host is None:
-            return False
-        self._host.claim_free_slots()
-        return self._host.is_draining and not self._host.keeps_last_slots
+    def _would_block_drain(self) -> bool:
+        """Whether a request that keeps waiting would hold up this node's draining or shutdown.
+
+        A draining node waits for its keyed agents to finish, including one that is making this request.
+        """
+        turn = TURN.get()
+        is_from_keyed_agent = turn is not None and not turn.is_over
+        return self._is_leaving or (self._refuses_slots and is_from_keyed_agent)
+
+    def _claim_free_slots(self) -> None:
+        """During its grace period, let this node take the slots without an owner, because a request needs one."""
+        if self._host is not None:
+            self._host.claim_free_slots()
+
+    @property
+    def _refuses_slots(self) -> bool:
+        """Whether this node is a host that gives up all its slots, even if no other host takes them."""
+        return self._host is not None and self._host.is_draining and not self._host.keeps_last_slots
 
     @property
     def _has_available_host(self) -> bool:
@@ -279,7 +295,7 @@ class KeyedAgents:
 
     # -- the window of a key -------------------------------------------------------------------------------------------
 
-    async def _acquire(self, key: str, size: int, deadline: float) -> bool:
+    async def _acquire_window(self, key: str, size: int, deadline: float) -> bool:
         """Take room in the window of a key, in the order of the calls. Returns False if the deadline comes first."""
         if (used := self._window_used.get(key, 0)) < KEY_WINDOW_BYTES:
             self._window_used[key] = used + size
@@ -294,16 +310,16 @@ class KeyedAgents:
             queue.pop(admitted, None)
             # If the request was admitted just before it was interrupted, give its room back.
             if admitted.done() and not admitted.cancelled():
-                self._release(key, size)
+                self._release_window(key, size)
             if isinstance(error, TimeoutError):
                 return False
             raise
         return True
 
-    def _release(self, key: str, size: int) -> None:
-        self._admit(key, self._window_used.pop(key) - size)
+    def _release_window(self, key: str, size: int) -> None:
+        self._admit_queued(key, self._window_used.pop(key) - size)
 
-    def _admit(self, key: str, used: int) -> None:
+    def _admit_queued(self, key: str, used: int) -> None:
         """Admit queued requests to a key's window, of which ``used`` bytes are still in use."""
         if (queue := self._queued.get(key)) is not None:
             while queue and used < KEY_WINDOW_BYTES:
@@ -325,7 +341,7 @@ class KeyedAgents:
         if host is None or not host.entry.takes_probes:
             return []
         try:
-            request = LENGTHS[0] + msgspec.msgpack.encode(probe)
+            request = LENGTH_PREFIXES[0] + msgspec.msgpack.encode(probe)
             answer = await self._own_agent.request(target, request, timeout_s=ANSWER_S)
             return msgspec.msgpack.decode(answer.payload[1:], type=Cycle)
         except (NetworkError, msgspec.DecodeError):
@@ -349,6 +365,7 @@ class KeyedAgents:
         return error
 
     def _timeout_error(self, key: str, timeout_s: float) -> RequestTimeout:
+        """Build the error for a timeout, with its likely cause: an outage, a key without an owner, or a slow agent."""
         agent = AgentKey(self.name, key)
         within = f"within {round(timeout_s, 3) or timeout_s:g} s"
         if self._store.absence:
@@ -373,8 +390,10 @@ class KeyedAgents:
 
     def node_of(self, key: str) -> str | None:
         """The node that answers requests for a key now, as far as this node knows."""
-        host = self._table.host_of(self._slots[slot_of(_encoded(key))].owner)
+        host = self._table.host_of(self._slots[slot_of(_encode_key(key))].owner)
         return None if host is None else host.entry.node_id
+
+    # -- starting, and following changes -------------------------------------------------------------------------------
 
     async def begin(self, agent: Agent, *, is_resting: bool) -> None:
         """Internal. Start to watch the table of slots, and register this node as a host if it has a factory.
@@ -383,22 +402,27 @@ class KeyedAgents:
         no slots. Raises ``Refused``.
         """
         self._agent = agent
-        self._store.on_absence.append(self._on_absence)
-        known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._tasks.supervise(f"routing table of {self.name}", lambda: self._table.follow(known, self._reconcile))
+        self._store.on_absence.append(self._track_outage)
+        first_read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._tasks.supervise(f"routing table of {self.name}", lambda: self._table.follow(first_read, self._reconcile))
         if self._runner is not None:
-            validity_s = self._validity_s
             entry = HostEntry(
-                self._process, agent.agent_id, is_resting, validity_s, validity_s, takes_probes=True, reads_chunks=True
+                process=self._process,
+                agent_id=agent.agent_id,
+                is_draining=is_resting,
+                validity_s=self._validity_s,
+                min_validity_s=self._validity_s,
+                takes_probes=True,
+                reads_chunks=True,
             )
             self._host = KeyedHost(
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended
             )
             self._runner.begin()
             self._tasks.supervise(f"registration of {self.name}", self._host.offer)
-        await known
+        await first_read
 
-    def _on_absence(self, absence: str) -> None:
+    def _track_outage(self, absence: str) -> None:
         """Track outages of the Raft store. ``absence`` says why the store is unavailable, or is "" if it is back."""
         if not self._is_in_outage:
             self._outage_began_at = self._clock()
@@ -420,7 +444,7 @@ class KeyedAgents:
         if self._host is not None:
             self._host.nodes_changed()
 
-    # -- maintenance ---------------------------------------------------------------------------------------------------
+    # -- draining and leaving ------------------------------------------------------------------------------------------
 
     @property
     def owned(self) -> int:
@@ -462,7 +486,7 @@ class KeyedAgents:
         await self._tasks.close()
         # The callback is not registered if ``begin`` was never called.
         with suppress(ValueError):
-            self._store.on_absence.remove(self._on_absence)
+            self._store.on_absence.remove(self._track_outage)
         self._is_closed = True
         self._table.notify()
 

@@ -1,9 +1,17 @@
 """A node that offers keyed agents: its lease, and the slots that it takes and hands over.
 
-Keys are hashed into *slots*, and the table in the Raft store names each slot's owner (see ``table.py``). Only the owner
-hands a slot over, once all agents of the slot have ended. A node's slots are attached to one lease, with the rules of
-``singletons.py``: other nodes may revoke the lease of a node that counts as dead, and a free slot is not used until its
-last owner no longer relies on its lease. ``term`` is the ``Lock`` through which this node holds its lease.
+Keys are hashed into *slots*, and a table in the Raft store names the *host* that owns each slot (see ``table.py``). A
+host's entry in that table and all its slots are attached to one lease, so they vanish together if the host dies.
+``term`` is the ``Lock`` through which this node holds its lease.
+
+A slot gets a new owner in one of two ways, and neither lets two nodes run the same agent:
+
+- *Hand-over*: the owner stops the slot's agents, and then writes the next owner into the table. That host can serve the
+  slot at once.
+- *Claim*: a host takes a free slot. The last owner may only be cut off, and still rely on the last renewal of its
+  lease. The new owner therefore waits until that renewal's *validity* has run out (see ``leases.py``).
+
+For a quick failover, the oldest living host revokes the leases of hosts that count as dead, which frees their slots.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 logger = logging.getLogger("zmesh.work")
 
 # One transaction claims at most this many slots.
-CLAIMED_AT_ONCE: Final = 64
+MAX_SLOTS_PER_CLAIM: Final = 64
 
 
 class KeyedHost:
@@ -73,10 +81,11 @@ class KeyedHost:
         self._moving: set[int] = set()
         # The leases of other nodes that this node is revoking.
         self._revoking: set[int] = set()
-        self._is_announcing = False
-        # During the grace period, a draining node keeps the slots that no other host takes, for its accepted work.
+        self._is_updating_entry = False
+        # A node that shuts down gets a *grace period* to finish its calls and jobs, which may use keyed agents. If no
+        # other host takes slots, this node keeps its own meanwhile, and claims the free ones once a request needs one.
         self.keeps_last_slots = False
-        self._needs_free_slots = False
+        self._request_needs_slot = False
         # These tasks are cancelled when the lease ends.
         self._lease_tasks = Tasks(incidents)
 
@@ -93,13 +102,13 @@ class KeyedHost:
     def keep_last_slots(self, *, is_on: bool) -> None:
         """While no other host takes slots, continue to serve those of this node, although it is draining."""
         self.keeps_last_slots = is_on
-        self._needs_free_slots = False
+        self._request_needs_slot = False
         self.reconcile()
 
     def claim_free_slots(self) -> None:
         """Claim the slots that no other host takes, because a request needs one. Requires ``keeps_last_slots``."""
-        if self.keeps_last_slots and not self._needs_free_slots:
-            self._needs_free_slots = True
+        if self.keeps_last_slots and not self._request_needs_slot:
+            self._request_needs_slot = True
             self.reconcile()
 
     def rename(self, process: str) -> None:
@@ -113,9 +122,12 @@ class KeyedHost:
         """Register this node as a host, and register it again whenever its lease is lost."""
         retry = OfferRetry(self._name, self._store)
         while True:
+            # Each process has its own prefix, so hosts do not compete for this lock. Its key holds the host's entry.
             prefix = f"{self._table.prefix}node/{self._entry.process}/"
             entry = msgspec.msgpack.encode(self._entry)
-            term = Lock(self._store, prefix, self._ttl_s, None, entry, trust_s=self._entry.min_validity_s)
+            term = Lock(
+                self._store, prefix, self._ttl_s, timeout_s=None, value=entry, trust_s=self._entry.min_validity_s
+            )
             try:
                 await term.acquire()
                 validity_writes = partial(self._validity_writes, term)
@@ -141,28 +153,37 @@ class KeyedHost:
                 await finished(self._release(term))
 
     async def _release(self, term: Lock) -> None:
+        """Cancel the tasks that depend on the lease, forget their progress, and give the lease up."""
         await self._lease_tasks.close()
         self._moving.clear()
         self._revoking.clear()
-        self._is_announcing = False
+        self._is_updating_entry = False
         await term.release()
 
-    def _own_entry(self, term: Lock, validity_s: float) -> Put:
+    def _entry_write(self, term: Lock, validity_s: float) -> Put:
+        """Return the write that stores this host's entry under its lease."""
         entry = msgspec.structs.replace(self._entry, validity_s=validity_s)
         return Put(term.fence.key, msgspec.msgpack.encode(entry), lease_of(term).lease_id)
 
     def _validity_writes(self, term: Lock, validity_s: float) -> tuple[Operation, ...]:
-        """The writes that store how long this node's renewals are valid. Earlier versions read the entry."""
-        return self._own_entry(term, validity_s), self._validities.change(term, validity_s, self._entry.min_validity_s)
+        """Return the writes that store how long this node's renewals are valid.
 
-    async def _announce(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
+        The value goes into the ``LeaseValidityTable``, and also into the host's entry, where earlier versions read it.
+        """
+        return self._entry_write(term, validity_s), self._validities.change(
+            term, validity_s, self._entry.min_validity_s
+        )
+
+    async def _update_entry(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
         """Update this node's entry in the table. If the entry is still outdated afterwards, ``reconcile`` retries."""
         with suppress(NetworkError):
-            await self._store.transact(Txn((), (self._own_entry(term, adaptive_lease.announced_s),)), ANSWER_S)
+            await self._store.transact(Txn((), (self._entry_write(term, adaptive_lease.announced_s),)), ANSWER_S)
+        # Give this node's copy of the table time to show the change, or ``reconcile`` would write it again at once.
         await asyncio.sleep(LEASE_CHECK_S)
-        self._is_announcing = False
+        self._is_updating_entry = False
 
     async def _wait_for_last_owner(self) -> None:
+        """Wait until no former host can still believe that its lease is valid."""
         await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
 
     # -- the plan ------------------------------------------------------------------------------------------------------
@@ -176,26 +197,23 @@ class KeyedHost:
         for number, slot in enumerate(table.slots):
             if slot.owner != own:
                 self._runner.drop(number)
+
+        # All further steps need a lease, and a table that already shows this host.
         if term is None or adaptive_lease is None or term.is_lost:
             return
         own_host = table.hosts.get(term.fence.key)
         if own_host is None:
             return
-        is_outdated = own_host.entry.is_draining != self.is_draining or own_host.entry.process != self._entry.process
-        if is_outdated and not self._is_announcing:
-            self._is_announcing = True
-            self._spawn(partial(self._announce, term, adaptive_lease), ())
+
+        stored = own_host.entry
+        has_entry_changed = stored.is_draining != self.is_draining or stored.process != self._entry.process
+        if has_entry_changed and not self._is_updating_entry:
+            self._is_updating_entry = True
+            self._spawn(partial(self._update_entry, term, adaptive_lease))
         self._follow_plan(term, own_host)
         self._evict_outdated_hosts()
         # A host may have died before its entry arrived, or before this node became responsible for removing it.
         self.nodes_changed()
-
-    def _evict_outdated_hosts(self) -> None:
-        for host in self._table.outdated_hosts.values():
-            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
-            if has_slots and not self.is_draining and host.lease not in self._revoking:
-                self._revoking.add(host.lease)
-                self._spawn(partial(self._evict, host), ())
 
     def _plan_moves(self) -> dict[int, int]:
         """Return the next owner of each slot that must move."""
@@ -204,7 +222,7 @@ class KeyedHost:
         # If all hosts are draining, the plan frees every slot. During its grace period, this node keeps its slots
         # instead, and also claims the free ones if a request needs them.
         if self.keeps_last_slots and all(host.entry.is_draining for host in table.hosts.values()):
-            if not self._needs_free_slots:
+            if not self._request_needs_slot:
                 return {}
             return {number: self._agent_id for number, slot in enumerate(table.slots) if not slot.owner}
         return moves
@@ -212,30 +230,33 @@ class KeyedHost:
     def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
         """Claim the free slots that the plan assigns to this node, serve its own slots, and hand over the surplus."""
         table = self._table
-        own = self._agent_id
         to_claim = []
-        just_claimed = []
+        not_yet_usable = []
         moves = self._plan_moves()
         self._moves = moves
         for number, slot in enumerate(table.slots):
-            # A slot that is attached to an earlier lease of this node may belong to another node by now.
-            if number in self._moving or (slot.owner == own and slot.lease != own_host.lease):
+            if number in self._moving:
                 continue
-            if slot.owner == own and slot.was_free:
-                just_claimed.append(number)
-            elif slot.owner == own and number in moves:
+            if slot.owner != self._agent_id:
+                if not slot.owner and moves.get(number) == self._agent_id:
+                    to_claim.append(number)
+            elif slot.lease != own_host.lease:
+                # A slot that is attached to an earlier lease of this node may belong to another node by now.
+                continue
+            elif slot.was_free:
+                not_yet_usable.append(number)
+            elif number in moves:
                 self._spawn(partial(self._hand_over, number), [number])
-            elif slot.owner == own:
+            else:
                 self._runner.serve(number, Fence(table.key_of(number), slot.revision), term)
-            elif not slot.owner and moves.get(number) == own:
-                to_claim.append(number)
-        if just_claimed:
-            self._spawn(partial(self._serve_later, just_claimed), just_claimed)
-        for start in range(0, len(to_claim), CLAIMED_AT_ONCE):
-            numbers = to_claim[start : start + CLAIMED_AT_ONCE]
+
+        if not_yet_usable:
+            self._spawn(partial(self._wait_until_usable, not_yet_usable), not_yet_usable)
+        for start in range(0, len(to_claim), MAX_SLOTS_PER_CLAIM):
+            numbers = to_claim[start : start + MAX_SLOTS_PER_CLAIM]
             self._spawn(partial(self._claim, numbers, own_host.lease), numbers)
 
-    def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int]) -> None:
+    def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int] = ()) -> None:
         """Run ``work`` in a task. ``_follow_plan`` skips the slots in ``numbers`` until that task is done."""
 
         async def step() -> None:
@@ -245,6 +266,8 @@ class KeyedHost:
 
         self._moving.update(numbers)
         self._lease_tasks.supervise(f"slots of {self._name}", step)
+
+    # -- moving slots --------------------------------------------------------------------------------------------------
 
     async def _claim(self, numbers: Sequence[int], lease: int) -> None:
         """Take free slots. If another node is quicker, this has no effect, and the table shows the owner."""
@@ -257,8 +280,8 @@ class KeyedHost:
             logger.debug("this node could not take ownership of its share of the keys of %r: %s", self._name, error)
             await asyncio.sleep(RETRY_S)
 
-    async def _serve_later(self, numbers: Sequence[int]) -> None:
-        """Use slots that were free, as soon as their last owner no longer relies on its lease."""
+    async def _wait_until_usable(self, numbers: Sequence[int]) -> None:
+        """Mark newly claimed slots as usable, once their last owner no longer relies on its lease."""
         await self._wait_for_last_owner()
         for number in numbers:
             self._table.slots[number].was_free = False
@@ -272,6 +295,7 @@ class KeyedHost:
         is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_draining)
         if not is_vacant or number not in self._moves:
             return
+
         next_owner = self._moves[number]
         host = self._table.host_of(next_owner)
         is_own = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision)
@@ -309,8 +333,16 @@ class KeyedHost:
                 self._revoking.add(host.lease)
                 self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 
+    def _evict_outdated_hosts(self) -> None:
+        """Take the slots away from hosts whose version of zmesh cannot read large states (see ``VERSION_BARRIER``)."""
+        for host in self._table.outdated_hosts.values():
+            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
+            if has_slots and not self.is_draining and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._spawn(partial(self._evict, host))
+
     async def _evict(self, host: RegisteredHost) -> None:
-        """Free the slots that a host of an earlier version has claimed, and will never serve."""
+        """Revoke an outdated host's lease, to free the slots that it has claimed and will never serve."""
         with suppress(NetworkError):
             await self._store.revoke(host.lease, ANSWER_S)
         await asyncio.sleep(RETRY_S)

@@ -51,8 +51,9 @@ class KeyRouter(KeyedAgents):
         # During an outage of the Raft store, ``absence`` holds the reason.
         if self._store.absence and self._clock() - self._outage_began_at >= ABSENT_S:
             raise MinorityPartition(self._store.absence)
-        # ``_ask_host_for_slots`` lets this node claim the free slots, and returns True if it refuses them.
-        if self._is_closing or (self._ask_host_for_slots() and not self._has_available_host):
+        if not self._is_closing:
+            self._claim_free_slots()
+        if self._is_closing or (self._refuses_slots and not self._has_available_host):
             raise UnknownAgent("its node is draining or shutting down, and no other node has taken over the key")
         if waited_s >= ABSENT_S and not self.owner_of(key):
             # ``absence`` does not cover a Raft store that could never be created. In that case, this read raises an

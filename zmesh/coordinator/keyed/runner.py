@@ -7,6 +7,10 @@ slots.
 Each key has its own queue of requests. Every agent gets exactly one ``stop()``, and the key's next agent is created
 only after that turn. So a key never has two agents here, and code that hangs blocks only its own key, until the runner
 abandons the turn.
+
+A turn can be cut short in two stages. To *interrupt* it is to cancel its code. If the code is still running at the
+turn's deadline, the runner *abandons* the turn, and never resumes that code. The turn that runs ``stop()`` is the one
+whose ``message`` is None.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.coordinator.keyed.table import SLOTS, SlotTable, slot_of
-from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
+from zmesh.coordinator.keyed.turns import TURN, AgentKey, Cycle, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import CUT_OFF, MinorityPartition, UsageError
 from zmesh.messaging.pending_requests import DEADLINE
@@ -93,19 +97,23 @@ Handle = Callable[[KeyedAgent], Coroutine[Any, Any, object]]
 
 
 class ServedSlot:
-    """The keys of one slot on this node."""
+    """The keys of one slot on this node. The slot is in one of three states.
 
-    __slots__ = ("awaited", "fence", "is_open", "is_quiet", "keys")
+    - Not served (``fence`` is None): requests are answered with ``NOT_HERE``.
+    - Open (``is_open``): requests get their turns.
+    - Paused for a move (neither): running turns continue, and new requests wait.
+    """
+
+    __slots__ = ("awaited", "awaited_ended", "fence", "is_open", "keys")
 
     def __init__(self) -> None:
-        # The fence is None unless this node serves the slot.
+        # The agents' writes carry this fence, so that the store rejects them once the slot has another owner.
         self.fence: Fence | None = None
-        # A slot is open while it is served and not paused for a move.
         self.is_open = False
         self.keys: dict[bytes, RunningKey] = {}
-        # A move waits for these turns. When the last of them ends, the slot pauses and ``is_quiet`` is set.
+        # A move waits for these turns. When the last of them ends, the slot pauses and ``awaited_ended`` is set.
         self.awaited: dict[Turn, None] = {}
-        self.is_quiet = asyncio.Event()
+        self.awaited_ended = asyncio.Event()
 
 
 class RunningKey:
@@ -169,7 +177,7 @@ class KeyedRunner:
         # During a burst, these futures hold back the turns that are ready to start.
         self._starting: deque[asyncio.Future[None]] = deque()
         # This counts the turns that are running ``stop()``.
-        self._stopping = 0
+        self._running_stops = 0
         self._term: Lock | None = None
         # The lease is known to be valid at least until this time.
         self._held_until = 0.0
@@ -183,8 +191,8 @@ class KeyedRunner:
 
     def begin(self) -> None:
         """Begin to check for idle and hung agents, and for unused chunks."""
-        self._tasks.supervise(f"idle agents of {self._name}", self._end_idle)
-        self._tasks.supervise(f"hung agents of {self._name}", self._end_hung)
+        self._tasks.supervise(f"idle agents of {self._name}", self._stop_idle_agents)
+        self._tasks.supervise(f"hung agents of {self._name}", self._abandon_hung_turns)
         self._tasks.supervise(f"unused chunks of {self._name}", self.states.collect_forever)
 
     @property
@@ -203,9 +211,10 @@ class KeyedRunner:
         data = message.payload
         # The request consists of one byte with the key's length, the key, and the user's payload. An empty key marks a
         # deadlock probe.
-        begin = data[0] + 1
-        key = data[1:begin]
-        message.payload = data[begin:]
+        key_end = data[0] + 1
+        key = data[1:key_end]
+        message.payload = data[key_end:]
+
         slot = self._slots[crc32(key) % SLOTS]
         now = self._clock()
         running = slot.keys.get(key)
@@ -214,7 +223,7 @@ class KeyedRunner:
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
             if not key:
                 return self._answer_probe(message.payload)
-            return self.answer_with(message, key, None)
+            return self.answer_with(message, key, handle=None)
 
         running.used_at = now
         try:
@@ -227,7 +236,7 @@ class KeyedRunner:
         if result is None:
             return SERVED
         work = result if inspect.iscoroutine(result) else _await_if_needed(result)
-        return self._take_turn(running, self._begin_turn(running, message, now), work, term)
+        return self._run_handler_turn(running, self._begin_turn(running, message, now), work, term)
 
     def agent_of(self, key: bytes) -> KeyedAgent | None:
         """The agent of a key, for reading it without a turn. Returns None unless this node surely owns the key now."""
@@ -264,6 +273,7 @@ class KeyedRunner:
             turn = await self._wait_for_turn(running, message)
         if turn is None:
             return NOT_HERE
+
         try:
             if len(self._busy) > BURST_KEYS:
                 await self._wait_to_start()
@@ -278,16 +288,17 @@ class KeyedRunner:
                         work = self._call_handler(running, message)
                     else:
                         work = handle(self._get_or_create_agent(running))
-                    return await self._take_turn(running, turn, work, term)
+                    return await self._run_handler_turn(running, turn, work, term)
+
+                # ``absence`` is set during an outage of the Raft store, when no renewal can be expected.
                 if term.is_lost or self._store.absence:
                     break
-                if self._lease_renewed.is_set():
-                    self._lease_renewed = asyncio.Event()
-                    self._tasks.spawn(self._watch_lease(term, self._lease_renewed), f"lease of {self._name}")
-                await self._lease_renewed.wait()
+                await self._wait_for_renewal(term)
             return NOT_HERE
         finally:
             self._end_turn(running, turn)
+
+    # -- what a request may wait for -----------------------------------------------------------------------------------
 
     def _wait_to_start(self) -> asyncio.Future[None]:
         """Return a future that lets a turn start in a later iteration of the event loop (see ``BURST_KEYS``).
@@ -309,6 +320,13 @@ class KeyedRunner:
                 started.set_result(None)
         if self._starting:
             asyncio.get_running_loop().call_soon(self._start_turns, now)
+
+    async def _wait_for_renewal(self, term: Lock) -> None:
+        """Wait for news about an overdue lease. The first turn that waits starts the one task that watches it."""
+        if self._lease_renewed.is_set():
+            self._lease_renewed = asyncio.Event()
+            self._tasks.spawn(self._watch_lease(term, self._lease_renewed), f"lease of {self._name}")
+        await self._lease_renewed.wait()
 
     async def _watch_lease(self, term: Lock, renewed: asyncio.Event) -> None:
         """Wait for a renewal on behalf of all keys. If thousands polled for it themselves, they would delay it."""
@@ -336,6 +354,8 @@ class KeyedRunner:
                 self._end_turn(running, turn)
             raise
 
+    # -- running a handler ---------------------------------------------------------------------------------------------
+
     async def _call_handler(self, running: RunningKey, message: AgentMessage) -> object:
         result = self._get_or_create_agent(running).handle(message)
         return await result if inspect.isawaitable(result) else result
@@ -362,24 +382,30 @@ class KeyedRunner:
         running.agent = agent
         return agent
 
-    async def _take_turn(self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock) -> bytes:
+    async def _run_handler_turn(
+        self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock
+    ) -> bytes:
         """Run a handler under the lease, and encode its answer."""
         try:
             return _encode_answer(await turn.run(LeasedWork(work, term)))
         except (asyncio.CancelledError, TurnAbandoned) as error:
             is_cut_off = term.is_lost or running.slot.fence is None
-            if not (is_cut_off or turn.is_interrupted or turn.is_abandoned):
+            was_ended_by_runner = is_cut_off or turn.is_interrupted or turn.is_abandoned
+            if not was_ended_by_runner:
                 self._report_cancelled(running, turn, error)
                 raise
             if not self._is_closing:
-                failure = MinorityPartition(CUT_OFF).with_case("cut_off") if is_cut_off else MinorityPartition(HUNG)
-                raise failure from None
+                if is_cut_off:
+                    raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
+                raise MinorityPartition(HUNG) from None
         except Exception as error:
             self._report_failure(running, error)
             raise
         finally:
             self._end_turn(running, turn)
-        # Never reply during a shutdown. The caller then sees this node leave, as it does with any other agent.
+
+        # Only a handler that was ended during a shutdown gets here. Wait forever instead of replying, so that the
+        # caller sees this node leave, as it does with any other agent.
         await asyncio.Event().wait()
         return NOT_HERE
 
@@ -392,6 +418,7 @@ class KeyedRunner:
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
     def _report_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
+        """Report a handler that has raised a cancellation by itself, or that hung until its caller gave up."""
         # A cancelled stream is no sign of a hang, because its reader may stop at any time.
         is_stream = turn.message is not None and turn.message.is_stream
         if not is_cancelled():
@@ -404,12 +431,14 @@ class KeyedRunner:
             self._report(IncidentKind.KEYED_HUNG, running, what)
 
     async def _answer_probe(self, data: bytes) -> bytes:
-        """Answer a deadlock probe."""
+        """Pass a deadlock probe on to the agents that the key's turn waits for, and answer with any cycle found."""
         probe = msgspec.msgpack.decode(data, type=DeadlockProbe)
         key = probe.key.encode()
         running = self._slots[slot_of(key)].keys.get(key)
-        turn = running.turn if running is not None and probe.path else None
-        return SERVED + msgspec.msgpack.encode([] if turn is None else await turn.follow(probe))
+        cycle: Cycle = []
+        if running is not None and running.turn is not None and probe.path:
+            cycle = await running.turn.follow(probe)
+        return SERVED + msgspec.msgpack.encode(cycle)
 
     # -- turns ---------------------------------------------------------------------------------------------------------
 
@@ -421,11 +450,12 @@ class KeyedRunner:
         return turn
 
     def _end_turn(self, running: RunningKey, turn: Turn) -> None:
+        """Finish a turn, notify a move that waits for it, and let the key continue. A second call does nothing."""
         if running.turn is not turn:
             # The turn has already ended.
             return
         if turn.message is None:
-            self._stopping -= 1
+            self._running_stops -= 1
         turn.end()
         running.turn = None
         slot = running.slot
@@ -435,12 +465,15 @@ class KeyedRunner:
             if not slot.awaited:
                 # Pause the slot now, before the next request can begin its turn.
                 slot.is_open = False
-                slot.is_quiet.set()
+                slot.awaited_ended.set()
         if running.waiting or running.is_ending or running.agent is None:
             self._advance(running)
 
     def _advance(self, running: RunningKey) -> None:
-        """Begin the next turn of a key, or forget the key if nothing is left of it."""
+        """Let an idle key do the next thing: stop its agent if that must end, or else serve the next request.
+
+        A key that has neither an agent nor waiting requests is forgotten.
+        """
         if running.turn is not None:
             return
         if running.is_ending:
@@ -448,10 +481,7 @@ class KeyedRunner:
             running.agent = None
             running.is_ending = False
             if getattr(agent, "stop", None):
-                turn = self._begin_turn(running, None, self._clock())
-                turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
-                self._stopping += 1
-                self._tasks.spawn(self._run_stop_turn(running, turn, agent), f"stop of {self._name}")
+                self._begin_stop_turn(running, agent)
                 return
         while running.waiting and running.slot.is_open:
             granted, message = running.waiting.popitem(last=False)
@@ -469,8 +499,15 @@ class KeyedRunner:
         running.is_ending = True
         self._advance(running)
 
+    def _begin_stop_turn(self, running: RunningKey, agent: object) -> None:
+        turn = self._begin_turn(running, message=None, now=self._clock())
+        turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
+        self._running_stops += 1
+        self._tasks.spawn(self._run_stop_turn(running, turn, agent), f"stop of {self._name}")
+
     async def _run_stop_turn(self, running: RunningKey, turn: Turn, agent: object) -> None:
         """Run the agent's ``stop()`` as its last turn, and report its errors."""
+        # Let the requests that ``stop()`` makes time out early, so that it still has time to save its state.
         left_s = (turn.ends_at or 0.0) - self._clock()
         DEADLINE.set(self._request_clock() + left_s - min(SAVE_S, left_s / 2))
         try:
@@ -489,7 +526,7 @@ class KeyedRunner:
         finally:
             self._end_turn(running, turn)
 
-    async def _end_idle(self) -> None:
+    async def _stop_idle_agents(self) -> None:
         """End agents that have been idle for ``idle_s``."""
         while True:
             await asyncio.sleep(self._idle_s / IDLE_CHECKS)
@@ -497,24 +534,25 @@ class KeyedRunner:
             for slot in self._slots:
                 idle_keys = [running for running in slot.keys.values() if running.used_at <= before]
                 for running in idle_keys:
-                    while self._stopping >= MAX_IDLE_STOPS:  # noqa: ASYNC110  # rare, and nobody waits for it
+                    while self._running_stops >= MAX_IDLE_STOPS:  # noqa: ASYNC110  # rare, and nobody waits for it
                         await asyncio.sleep(WATCH_S / 10)
                     if running.used_at <= before and running.turn is None:
                         self._end_agent(running)
 
-    async def _end_hung(self) -> None:
+    async def _abandon_hung_turns(self) -> None:
         """Abandon turns that are past their deadline. Time in which this process was suspended does not count."""
         while True:
             before = self._clock()
             await asyncio.sleep(WATCH_S)
             now = self._clock()
             late_s = now - before - WATCH_S
-            is_paused = bool(self._store.absence) and self._term is not None and not self._term.is_held
+            is_stalled_by_outage = bool(self._store.absence) and self._term is not None and not self._term.is_held
             for running, turn in list(self._busy.items()):
-                if is_paused:
+                if is_stalled_by_outage:
                     # Reject the queued requests, so that their senders can report why the store is unavailable.
                     self._reject_waiting(running)
                 if turn.ends_at is None:
+                    # A handler gets a deadline only once its caller has given up.
                     if turn.message is not None and turn.message.is_cancelled:
                         turn.end_by(now + self._stop_s)
                 elif late_s > WATCH_S:
@@ -547,6 +585,7 @@ class KeyedRunner:
             if turn.message is not None:
                 turn.end_by(self._clock() + INTERRUPT_S)
                 turn.interrupt()
+                # A turn that still waits for the lease has no code to cancel. Wake it, so that it gives up.
                 self._lease_renewed.set()
 
     # -- slots ---------------------------------------------------------------------------------------------------------
@@ -575,6 +614,7 @@ class KeyedRunner:
             self._end_agent(running)
 
     def _reject_waiting(self, running: RunningKey) -> None:
+        """Make all queued requests of a key answer ``NOT_HERE``."""
         while running.waiting:
             granted, _ = running.waiting.popitem(last=False)
             if not granted.done():
@@ -596,25 +636,25 @@ class KeyedRunner:
         try:
             while is_wanted():
                 slot.is_open = False
-                is_quiet = await self._become_quiet(slot, pause_s)
-                if is_quiet:
+                have_handlers_ended = await self._wait_until_idle(slot, pause_s)
+                if have_handlers_ended:
                     # No handler is running. Stop the agents, and wait for their ``stop()`` turns.
                     pause_s = max(pause_s, STOPS_PAUSE_S)
                     for running in list(slot.keys.values()):
                         self._end_agent(running)
-                    if await self._become_quiet(slot, pause_s):
+                    if await self._wait_until_idle(slot, pause_s):
                         self.drop(number)
                         return True
                 self._reopen(slot)
                 await self._wait_for_busy_keys(slot, is_wanted, is_urgent)
-                if is_quiet or is_urgent() or self._clock() - began > REBALANCE_S:
+                if have_handlers_ended or is_urgent() or self._clock() - began > REBALANCE_S:
                     pause_s *= 2
             return False
         finally:
             slot.awaited.clear()
             self._reopen(slot)
 
-    async def _become_quiet(self, slot: ServedSlot, timeout_s: float) -> bool:
+    async def _wait_until_idle(self, slot: ServedSlot, timeout_s: float) -> bool:
         """Wait until a paused slot has no turn. Returns whether it has none."""
         until = self._clock() + timeout_s
         while turns := self._turns_of(slot):
@@ -625,10 +665,10 @@ class KeyedRunner:
         return True
 
     async def _wait_for_turns(self, slot: ServedSlot, timeout_s: float) -> None:
-        slot.is_quiet.clear()
+        slot.awaited_ended.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await slot.is_quiet.wait()
+                await slot.awaited_ended.wait()
 
     def _reopen(self, slot: ServedSlot) -> None:
         slot.is_open = slot.fence is not None
@@ -638,7 +678,11 @@ class KeyedRunner:
     async def _wait_for_busy_keys(
         self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]
     ) -> None:
-        """Wait for the turns that have kept a slot from moving."""
+        """Wait for the turns that have kept a slot from moving.
+
+        A move is *urgent* if this node is draining. Turns that block such a move are first reported, and later
+        cancelled.
+        """
         urgent_since = inf
         source = f"{self._name}/{next(iter(slot.awaited)).agent.key}"
         try:

@@ -19,7 +19,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import ACTOR_KEY
 from zmesh.base.process.loop import finished
 from zmesh.coordinator.coordination import start_router, stop_router
-from zmesh.coordinator.keyed.client import KEY_BYTES
+from zmesh.coordinator.keyed.client import MAX_KEY_BYTES
 from zmesh.coordinator.keyed.router import KeyRouter
 from zmesh.coordinator.keyed.runner import NOT_HERE, KeyedRunner
 from zmesh.coordinator.keyed.turns import AgentKey, DeadlockProbe
@@ -181,8 +181,8 @@ class ActorHost:
 
         key = key_of(payload) or self._checked_key(method, payload)
         encoded_key = key.encode()
-        if not 0 < len(encoded_key) <= KEY_BYTES:
-            raise InvalidArguments.at(method.server.name, "key", f"it must have 1 to {KEY_BYTES} bytes")
+        if not 0 < len(encoded_key) <= MAX_KEY_BYTES:
+            raise InvalidArguments.at(method.server.name, "key", f"it must have 1 to {MAX_KEY_BYTES} bytes")
 
         call = ActorCall(key, message.sender_node or "", method.is_read_only)
         waiting_since = None

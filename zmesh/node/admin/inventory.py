@@ -27,7 +27,7 @@ from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskInventory, Inv
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice
 from zmesh.registry.registry import Registry
-from zmesh.security.ca.administration import holders
+from zmesh.security.ca.administration import ca_rulings
 from zmesh.security.ca.inventory import FOUNDER, Inventory, InventoryListing, Machine, warnings_about
 from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
@@ -343,7 +343,7 @@ class MeshInventory:
         asker = reply_to.origin.node_id
         try:
             inventory = await self._open()
-            is_issuer = any(holder.name == machine_of(asker) for holder in holders(inventory.rulings))
+            is_issuer = any(ruling.name == machine_of(asker) for ruling in ca_rulings(inventory.rulings))
             if is_issuer or self._runtime.access.may(asker, Act.ADMINISTER):
                 now_ms = self._runtime.wall_ms()
                 page = await in_thread(lambda: inventory.page(self._home.authority(), request.first, now_ms))

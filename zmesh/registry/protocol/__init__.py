@@ -12,7 +12,8 @@ sockets, and ``zmesh.testing`` in the simulator. docs/spec/06-membership.md has 
 
 - ``membership``: the state machine that combines the parts below; start here
 - ``messages``: its messages and effects
-- ``view``: views and their rings, the state that all parts share, and how views and records spread
+- ``view``: views and their rings, the state that all parts share, and how views spread
+- ``record_store``: fetches the members' records, of which a view has only the hashes
 - ``monitoring``: which neighbours exchange heartbeats, and how often
 - ``failure_detector``: which neighbours are silent, and when to accuse them
 - ``view_change``: proposals, and how a leader combines them into the next view

@@ -19,6 +19,10 @@ closed connection.
 In a *wide* (large) mesh, a node has about eight neighbours, which take turns at receiving its heartbeats. Each
 heartbeat announces a *pause*, the number of heartbeats that will skip its receiver. Silence counts only from the end of
 the pause, and a poll ends the pause early.
+
+A neighbour's ``Watch`` says whether it exchanges heartbeats with this node (``FAST``, ``SLOW``) or not. That depends on
+its ``NodeKind``: a *client* serves nothing, a *server* is an ordinary node, and ``EARLIER`` is a node of an earlier
+version, which expects heartbeats from all its neighbours.
 """
 
 from __future__ import annotations
@@ -42,17 +46,17 @@ from zmesh.registry.protocol.monitoring import Watch, local_timings, machine_key
 from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
-WINDOW: Final = 20  # Losses are counted over this many heartbeats.
+LOSS_WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate is reported as 0 until the sample has at least this many heartbeats.
-MIN_WINDOW: Final = 10
+MIN_LOSS_SAMPLE: Final = 10
 # ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats. With two or more losses, the
 # detector waits twice as long before it accuses the neighbour.
-RECENT: Final = 8
+GAP_WINDOW: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
 # This placeholder sequence number means that no heartbeat has arrived yet. An unscheduled heartbeat (a poll) has the
 # number -1. If this placeholder were -2, a poll would look like the next heartbeat in sequence.
-NONE_YET: Final = -3
+NO_HEARTBEAT_YET: Final = -3
 # A new neighbour gets this many heartbeats without pauses, because it may not have the view yet, and would miss them.
 FIRST_BEATS: Final = 3
 # A neighbour that was pausing has this share of a leader's ``ask_wait_s`` to answer a poll. The rest is left for the
@@ -63,7 +67,7 @@ ANSWER_SHARE: Final = 0.5
 GRACE_PER_JOIN_S: Final = 0.1
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
-HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
+WATCHES_WITH_HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
 
 class Neighbour:
@@ -168,6 +172,11 @@ class Neighbour:
         return max(self.heard_at, self.paused_until)
 
     @property
+    def has_paused(self) -> bool:
+        """Whether the neighbour's silence began with a pause, which may be over by now."""
+        return self.paused_until > self.heard_at
+
+    @property
     def may_be_replaced(self) -> bool:
         """Whether the neighbour's latest message had a lower incarnation number than expected.
 
@@ -221,7 +230,7 @@ class Neighbour:
 
     def reset_loss_count(self) -> None:
         # All three hold heartbeat sequence numbers. ``number`` is the latest that has arrived, or that a pause skips.
-        self.first = self.number = NONE_YET
+        self.first = self.number = NO_HEARTBEAT_YET
         self.lost: tuple[int, ...] = ()
 
     def count(self, number: int) -> None:
@@ -230,12 +239,12 @@ class Neighbour:
         If no number was skipped, the caller may assign ``self.number`` instead of calling this method.
         """
         missed = number - self.number - 1
-        if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
+        if self.number == NO_HEARTBEAT_YET or missed > LOSS_WINDOW or not self.counts_losses:
             self.first = number
             self.lost = ()
         elif missed > 0:
-            kept = [lost for lost in self.lost if lost > number - WINDOW]
-            self.lost = (*kept, *range(max(self.number, number - WINDOW) + 1, number))
+            kept = [lost for lost in self.lost if lost > number - LOSS_WINDOW]
+            self.lost = (*kept, *range(max(self.number, number - LOSS_WINDOW) + 1, number))
         self.number = max(self.number, number)
 
     def pause(self, now: float, number: int, beats: int) -> None:
@@ -248,23 +257,23 @@ class Neighbour:
 
     @property
     def seen(self) -> int:
-        """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``WINDOW``."""
-        return min(self.number - self.first + 1, WINDOW) if self.number != NONE_YET else 0
+        """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``LOSS_WINDOW``."""
+        return min(self.number - self.first + 1, LOSS_WINDOW) if self.number != NO_HEARTBEAT_YET else 0
 
     @property
     def lost_share(self) -> float:
-        """The fraction of the last ``WINDOW`` heartbeats that were lost."""
-        return self._lost_of(WINDOW) / self.seen if self.lost and self.seen >= MIN_WINDOW else 0.0
+        """The fraction of the last ``LOSS_WINDOW`` heartbeats that were lost."""
+        return self._lost_of(LOSS_WINDOW) / self.seen if self.lost and self.seen >= MIN_LOSS_SAMPLE else 0.0
 
     @property
     def has_gaps(self) -> bool:
-        """Whether at least two of the last ``RECENT`` heartbeats were lost."""
-        return self._lost_of(RECENT) >= 2
+        """Whether at least two of the last ``GAP_WINDOW`` heartbeats were lost."""
+        return self._lost_of(GAP_WINDOW) >= 2
 
     @property
     def is_sound(self) -> bool:
         """Whether enough heartbeats were counted, and most of them arrived."""
-        return self.seen >= MIN_WINDOW and self.lost_share < LOSSY_SHARE
+        return self.seen >= MIN_LOSS_SAMPLE and self.lost_share < LOSSY_SHARE
 
 
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
@@ -318,6 +327,7 @@ class FailureDetector:
         self.local_health = 0
         # At least half of the neighbours have been responsive since this time.
         self.steady_since = FOREVER
+        # ``handle_timeout`` must be called at this time.
         self.due = FOREVER
 
     def get(self, node_id: str) -> Neighbour | None:
@@ -332,6 +342,8 @@ class FailureDetector:
     def _current_timings(self) -> HeartbeatTimings:
         settings = self.state.settings
         return settings.near if self.state.view.is_small_mesh else settings.wide
+
+    # -- whom to observe, and how --------------------------------------------------------------------------------------
 
     def follow(self) -> None:
         """Update the set of monitored neighbours after the membership view has changed."""
@@ -348,6 +360,7 @@ class FailureDetector:
                 if not state.view.is_small_mesh:
                     neighbour.paused_until = state.now + min(GRACE_PER_JOIN_S * state.recent_growth(), NEWCOMER_S)
             elif neighbour.alive.life != alive.life:
+                # A node increments its ``life`` to show that it is alive, which voids all accusations against it.
                 self._drop_suspicion(neighbour)
             neighbour.alive = alive
             neighbours[node_id] = neighbour
@@ -378,8 +391,13 @@ class FailureDetector:
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
             neighbour = self._neighbours[node_id]
             self._set_watch(neighbour, watch)
-            is_polled = is_sparse and (is_small or watch is Watch.SLOW or neighbour.accepts_pauses)
-            neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s) if is_polled else FOREVER
+            # Regular polls are needed only if the neighbour may leave this node out of some of its heartbeats.
+            may_skip_beats = is_small or watch is Watch.SLOW or neighbour.accepts_pauses
+            if is_sparse and may_skip_beats:
+                neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s)
+            else:
+                neighbour.poll_at = FOREVER
+
         self.lacks_records = None in kinds.values()
         self._group_heartbeat_receivers()
         self._share_neighbour_sets(kinds)
@@ -389,7 +407,9 @@ class FailureDetector:
         """Update the lists from which ``HeartbeatSender`` takes the receivers of each heartbeat."""
         regular = [neighbour for neighbour in self if not neighbour.accepts_pauses]
         self.contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch is Watch.FAST)
-        self.all_contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch in HEARTBEATS)
+        self.all_contacts = tuple(
+            neighbour.alive.contact for neighbour in regular if neighbour.watch in WATCHES_WITH_HEARTBEATS
+        )
         self.fast_rotation = [
             neighbour for neighbour in self if neighbour.accepts_pauses and neighbour.watch is Watch.FAST
         ]
@@ -403,7 +423,7 @@ class FailureDetector:
         state.beside = tuple(
             neighbour.alive.node_id
             for neighbour in self
-            if neighbour.watch in HEARTBEATS and neighbour.kind is not NodeKind.EARLIER
+            if neighbour.watch in WATCHES_WITH_HEARTBEATS and neighbour.kind is not NodeKind.EARLIER
         )
         skipped = (Watch.NONE, Watch.UNDECIDED) if state.own_kind is NodeKind.CLIENT else (Watch.NONE,)
         state.unconnected = frozenset(neighbour.alive.node_id for neighbour in self if neighbour.watch in skipped)
@@ -419,32 +439,45 @@ class FailureDetector:
         timings = self.local_timings if watch is Watch.SLOW else self.timings
         if watch is neighbour.watch and timings == neighbour.timings:
             return
-        could_stay_silent = timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
+
+        # Even without heartbeats, a new connection must be confirmed by one answer.
         needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
-        has_heartbeats = watch in HEARTBEATS
-        if could_stay_silent and not neighbour.is_doubted and (has_heartbeats or needs_answer):
-            # The neighbour must now respond sooner than before. Do not count its earlier silence against it.
-            if neighbour.paused_until > neighbour.heard_at:
-                neighbour.paused_until = now  # It may have failed during its pause, so this node cannot vouch for it.
-            else:
-                neighbour.heard_at = now
+        has_heartbeats = watch in WATCHES_WITH_HEARTBEATS
+        if has_heartbeats or needs_answer:
+            self._excuse_allowed_silence(neighbour, timings)
+
+        had_heartbeats = neighbour.watch in WATCHES_WITH_HEARTBEATS
+        owes_heartbeat = had_heartbeats and neighbour.silent_since + neighbour.poll_after_s <= now
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
+        elif needs_answer or owes_heartbeat:
+            # This is the instant after ``now``, so the neighbour's next message ends the monitoring.
+            neighbour.monitored_until = nextafter(now, FOREVER)
         else:
-            # No heartbeats will come. If an answer is outstanding, monitor the neighbour until its next message.
-            is_overdue = neighbour.watch in HEARTBEATS and neighbour.silent_since + neighbour.poll_after_s <= now
-            neighbour.monitored_until = nextafter(now, FOREVER) if needs_answer or is_overdue else -FOREVER
+            neighbour.monitored_until = -FOREVER
+
         if neighbour.watch is not Watch.UNDECIDED:
             neighbour.reset_loss_count()
         neighbour.counts_losses = watch is Watch.FAST
         neighbour.watch = watch
         neighbour.timings = timings
 
+    def _excuse_allowed_silence(self, neighbour: Neighbour, new_timings: HeartbeatTimings) -> None:
+        """Count a neighbour's silence only from now, if it must respond sooner than it had to before."""
+        was_allowed = new_timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
+        if not was_allowed or neighbour.is_doubted:
+            return
+        if neighbour.has_paused:
+            # It may have failed during its pause. Leave ``heard_at`` alone, so that this node does not vouch for it.
+            neighbour.paused_until = self.state.now
+        else:
+            neighbour.heard_at = self.state.now
+
     def ignore_silence(self, late_s: float) -> None:
         """Extend every neighbour's timeout, because this process was paused for ``late_s`` and could not receive."""
         now = self.state.now
+        is_long = late_s >= self.timings.suspect_after_s
         for neighbour in self._neighbours.values():
-            is_long = late_s >= self.timings.suspect_after_s
             neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
             neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
         self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
@@ -512,6 +545,8 @@ class FailureDetector:
             neighbour.is_reported = False
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
 
+    # -- signs of failure ----------------------------------------------------------------------------------------------
+
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
         """Check immediately whether a neighbour is alive, because one of its connections has closed."""
         neighbour = self._neighbours.get(node_id)
@@ -526,17 +561,16 @@ class FailureDetector:
         if not neighbour.is_disconnected:
             neighbour.has_hung_up = False
         if self._is_busy(neighbour):
-            # ``ask`` probes the port again. Keep the previous probe's result meanwhile, so that the neighbour still
-            # counts as busy.
+            # Keep the previous probe's result during the next probe, so that the neighbour still counts as busy.
             neighbour.is_disconnected = True
-            self.ask(neighbour)
+            self._poll_and_probe(neighbour)
         elif not neighbour.is_disconnected and not neighbour.is_accused:
-            self.check(neighbour)
+            self.monitor_until_heard(neighbour)
             neighbour.is_disconnected = True
             neighbour.probe = None
-            self.ask(neighbour)
+            self._poll_and_probe(neighbour)
 
-    def check(self, neighbour: Neighbour) -> None:
+    def monitor_until_heard(self, neighbour: Neighbour) -> None:
         """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
         if not neighbour.is_monitored:
             now = self.state.now
@@ -550,18 +584,18 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None:
             neighbour.alerted_at = self.state.now
-            self.check(neighbour)
+            self.monitor_until_heard(neighbour)
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
         """Check whether a neighbour is alive, on behalf of a membership leader that has asked about it."""
-        if neighbour.paused_until > neighbour.heard_at:
+        if neighbour.has_paused:
             # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
             neighbour.paused_until = -FOREVER
             neighbour.answer_by = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
         may_be_busy = self.state.now < self._busy_until(neighbour)
         if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
             # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
-            self.ask(neighbour)
+            self._poll_and_probe(neighbour)
         if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
             self.shorten_timeout(neighbour.alive.node_id)
         else:
@@ -601,6 +635,7 @@ class FailureDetector:
         return neighbour.silent_since + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
 
     def _is_busy(self, neighbour: Neighbour) -> bool:
+        """Whether a suspect's port is open, and its silence is still within its busy limit."""
         is_frozen = neighbour.is_suspect and neighbour.probe is ProbeOutcome.OPEN
         return is_frozen and self.state.now < self._busy_until(neighbour)
 
@@ -613,7 +648,9 @@ class FailureDetector:
             return self.state.now - neighbour.heard_at < neighbour.poll_after_s
         return self.state.now - neighbour.heard_at <= RECENTLY_HEARD_INTERVALS * self.timings.interval_s
 
-    def ask(self, neighbour: Neighbour) -> None:
+    # -- polls and probes ----------------------------------------------------------------------------------------------
+
+    def _poll_and_probe(self, neighbour: Neighbour) -> None:
         """Poll the neighbour, and probe its port.
 
         After a connection has closed, this is repeated until the neighbour responds. One probe is not enough: the
@@ -641,16 +678,19 @@ class FailureDetector:
         machine = machine_key(overdue.alive)
         is_remote = machine != machine_key(self.state.own)
         for neighbour in self:
-            is_lost_too = is_remote and machine_key(neighbour.alive) == machine
-            if neighbour.kind is not NodeKind.CLIENT or (is_lost_too and self.state.own_kind is NodeKind.SERVER):
-                self.check(neighbour)
-            if is_lost_too and neighbour.probe_at == FOREVER and self._is_busy(neighbour):
+            shares_its_machine = is_remote and machine_key(neighbour.alive) == machine
+            # Clients are checked only by servers, and only if their whole machine may be down.
+            checks_clients = shares_its_machine and self.state.own_kind is NodeKind.SERVER
+            if neighbour.kind is not NodeKind.CLIENT or checks_clients:
+                self.monitor_until_heard(neighbour)
+            # A neighbour on that machine may count as busy only because of an old probe, so repeat the probe.
+            if shares_its_machine and neighbour.probe_at == FOREVER and self._is_busy(neighbour):
                 neighbour.probe_at = self.state.now + neighbour.poll_after_s
 
     def _end_pauses(self) -> None:
         """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
         for neighbour in self:
-            is_pausing = neighbour.has_answered and neighbour.heard_at < neighbour.paused_until
+            is_pausing = neighbour.has_answered and neighbour.has_paused
             if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
                 self._poll(neighbour)
 
@@ -684,11 +724,13 @@ class FailureDetector:
 
         Call this after each heartbeat that this node sends.
         """
-        quiet_due = self._next_due_if_healthy()
-        silent = self._count_silent() if quiet_due is None else 0
+        due_if_healthy = self._next_due_if_healthy()
+        silent = self._count_silent() if due_if_healthy is None else 0
         if silent == 0 and self.local_health:
             self.local_health -= 1
-        if not self._neighbours or 2 * silent > len(self._neighbours):
+
+        are_most_silent = 2 * silent > len(self._neighbours)
+        if not self._neighbours or are_most_silent:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
@@ -696,11 +738,25 @@ class FailureDetector:
         # bad network path could get a healthy member removed.
         if not self.state.view.is_small_mesh:
             self.check_losses()
-        self.due = self._next_due(silent) if quiet_due is None else quiet_due
+        self.due = self._next_due(silent) if due_if_healthy is None else due_if_healthy
 
     def postpone(self) -> None:
         """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
         self.due = self._next_due_if_healthy() or self.due
+
+    def _next_due(self, silent: int) -> float:
+        """Return when the next poll, probe, suspicion or accusation is due. ``silent`` is from ``_count_silent``."""
+        factor = self._timeout_factor(silent)
+        due = FOREVER
+        for neighbour in self._monitored():
+            if not neighbour.has_left:
+                due = min(due, max(self.state.now, neighbour.next_poll_at))
+            if neighbour.is_accused:
+                continue
+            suspect_at = neighbour.silent_since + neighbour.timings.suspect_after_s
+            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else suspect_at
+            due = min(due, at, neighbour.probe_at)
+        return due
 
     def _next_due_if_healthy(self) -> float | None:
         """Return when to check the neighbours next, or None if one is already overdue or suspected."""
@@ -723,6 +779,7 @@ class FailureDetector:
         return [neighbour for neighbour in self._neighbours.values() if neighbour.is_monitored]
 
     def _count_silent(self) -> int:
+        """Count the neighbours that have been silent for ``suspect_after_s``, except those that are only busy."""
         now = self.state.now
         silent = (
             neighbour
@@ -752,6 +809,8 @@ class FailureDetector:
             factor *= 2.0
         return max(neighbour.silent_since + neighbour.timings.accuse_after_s * factor, neighbour.answer_by)
 
+    # -- suspecting and accusing ---------------------------------------------------------------------------------------
+
     def _escalate(self, neighbour: Neighbour, factor: float) -> None:
         """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
@@ -768,7 +827,7 @@ class FailureDetector:
             self._end_pauses()
             self._alert_others(neighbour)
         elif neighbour.probe_at <= now and not neighbour.is_accused:
-            self.ask(neighbour)
+            self._poll_and_probe(neighbour)
         elif is_poll_due:
             self._poll(neighbour)
 
@@ -782,7 +841,7 @@ class FailureDetector:
         neighbour.is_suspect = True
         if self.state.view.is_small_mesh:
             self._report_suspected(neighbour)
-        self.ask(neighbour)
+        self._poll_and_probe(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
         """Tell other nodes that ``suspect`` is silent, so that they check the suspect too.
@@ -796,7 +855,7 @@ class FailureDetector:
         is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
         notice = SuspicionNotice(suspect.alive.node_id)
         for neighbour in self:
-            is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in HEARTBEATS
+            is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in WATCHES_WITH_HEARTBEATS
             is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.is_connected and not is_known
             if neighbour is not suspect and (is_own_client or is_uninformed):
                 state.send_to(neighbour.alive.contact, notice)
@@ -836,6 +895,8 @@ class FailureDetector:
         neighbour.asked_by = ()
         neighbour.reset_loss_count()
 
+    # -- lost heartbeats -----------------------------------------------------------------------------------------------
+
     def check_losses(self) -> None:
         """Accuse the neighbours that lose too many heartbeats, and withdraw the accusation when they recover."""
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
@@ -853,16 +914,3 @@ class FailureDetector:
     def _withdraw_lossy(self, neighbour: Neighbour) -> None:
         neighbour.is_lossy = neighbour.is_accused = False
         self._proposals.withdraw(neighbour.alive.node_id)
-
-    def _next_due(self, silent: int) -> float:
-        factor = self._timeout_factor(silent)
-        due = FOREVER
-        for neighbour in self._monitored():
-            if not neighbour.has_left:
-                due = min(due, max(self.state.now, neighbour.next_poll_at))
-            if neighbour.is_accused:
-                continue
-            suspect_at = neighbour.silent_since + neighbour.timings.suspect_after_s
-            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else suspect_at
-            due = min(due, at, neighbour.probe_at)
-        return due

@@ -4,6 +4,16 @@ The nodes agree on a *view*, the list of members. Each node observes some *neigh
 Joins, leaves and accusations are signed *statements*, which are proposed to a few *view leaders*. A leader combines
 them into the next view. A view is *small* if every member is a neighbour of all others, and otherwise *wide*.
 
+Further terms:
+
+- A view has one ``Alive`` statement per member. Of two statements of a node, the one with the higher ``order`` is
+  newer. Each has the hash of the node's *record*, the full description with its agents, which is fetched separately.
+- A view's *digest* is the sum of its statements' hashes (``token``). Nodes compare views by their digests.
+- A *departure* is a node's own ``Left``, or its ``Removal`` after accusations. A removed node that is still running
+  returns by incrementing the *life* in its statement. That statement then *outlives* the departure.
+- A node that is still alone asks the nodes that it has met, its *seeds*, to admit it.
+- *Rulings* are the signed decisions of the certificate authority, such as revocations.
+
 ``Membership`` takes messages and events, each with the time, which must never go back, and returns effects. The driver
 must carry them out in order. Most messages are heartbeats that report no change: ``receive`` handles them first, and
 changes nothing but the ``Neighbour`` that sent them.
@@ -20,8 +30,9 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal, Signer
 from zmesh.errors import check
-from zmesh.registry.protocol.failure_detector import HEARTBEATS, FailureDetector, Neighbour
+from zmesh.registry.protocol.failure_detector import WATCHES_WITH_HEARTBEATS, FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
+    WANTS_TO_JOIN,
     Heartbeat,
     HeartbeatAnswer,
     Hello,
@@ -39,21 +50,14 @@ from zmesh.registry.protocol.messages import (
     ViewNotice,
     ViewRequest,
     ViewUpdate,
+    departure_notice,
     outlives,
     signed,
 )
+from zmesh.registry.protocol.record_store import RecordStore, record_hash_of
 from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingStore
 from zmesh.registry.protocol.self_state import HeartbeatSender, SelfState
-from zmesh.registry.protocol.view import (
-    MembershipState,
-    NodeKind,
-    RecordStore,
-    View,
-    ViewExchange,
-    ViewStore,
-    kind_in,
-    record_hash_of,
-)
+from zmesh.registry.protocol.view import MembershipState, NodeKind, View, ViewExchange, ViewStore, kind_in
 from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
 
 if TYPE_CHECKING:
@@ -111,7 +115,7 @@ class Membership:
         self.state.busy_limit_of = self.records.busy_limit_of
         self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
         self._merger = ViewMerger(self.state, self._detector, self._self_state)
-        self._rulings = self.rulings_type(self.state, self._detector, rulings, lambda drop: self._install([], drop, ""))
+        self._rulings = self.rulings_type(self.state, self._detector, rulings, self._remove_revoked)
         self._heartbeats = HeartbeatSender(self.state, self._detector, self._self_state, lambda: self._rulings.digest)
         self.greetings = RateLimit(GREET_INTERVAL_S)
         self._due = -FOREVER
@@ -247,11 +251,12 @@ class Membership:
     def handle_timeout(self, now: float) -> Sequence[MembershipEffect]:
         """Do everything that is due. The first call starts the protocol."""
         self.begin(now)
-        if self._heartbeats.due == FOREVER and not self.left:
+        is_first_call = self._heartbeats.due == FOREVER
+        if is_first_call and not self.left:
             self._heartbeats.due = now
             self._self_state.start()
         if not self.left:
-            self._do_due()
+            self._run_due_timers()
         return self._end()
 
     def meet(self, now: float, contact: Contact, *, is_in_burst: bool = False) -> Sequence[MembershipEffect]:
@@ -298,7 +303,7 @@ class Membership:
         self.begin(now)
         neighbour = self._detector.get(node_id)
         if neighbour is not None and not self.left:
-            self._detector.check(neighbour)
+            self._detector.monitor_until_heard(neighbour)
         return self._end()
 
     def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
@@ -361,7 +366,7 @@ class Membership:
         self.begin(now)
         state = self.state
         if not self.left and len(state.view) > 1 and state.is_new(state.own):
-            state.send(node_id, Hello(state.own, state.view.digest, size=0))
+            state.send(node_id, Hello(state.own, state.view.digest, size=WANTS_TO_JOIN))
         return self._end()
 
     def report(self, loads: tuple[tuple[int, int], ...]) -> None:
@@ -386,21 +391,26 @@ class Membership:
     def leave(self, now: float) -> Sequence[MembershipEffect]:
         """Announce that this node leaves. No effects follow."""
         self.begin(now)
-        state = self.state
         if not self.left:
-            left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
-            leaders = [name for name in state.leaders() if name != state.own.node_id]
-            for rank, leader in enumerate(leaders):
-                state.send(leader, Proposal(rank, (left,)))
-            for neighbour in self._detector:
-                if neighbour.alive.node_id not in leaders and (neighbour.is_connected or neighbour.is_monitored):
-                    state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
-            # A node that is alone tells its seeds, which may be about to admit it.
-            if len(state.view) == 1:
-                for contact in self._self_state.seeds.values():
-                    state.send_to(contact, Proposal(0, (left,)))
+            self._announce_leave()
         self.left = True
         return self._end()
+
+    def _announce_leave(self) -> None:
+        """Send a signed ``Left`` to the view leaders, and to the other nodes that expect to hear from this one."""
+        state = self.state
+        left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
+        leaders = [name for name in state.leaders() if name != state.own.node_id]
+        for rank, leader in enumerate(leaders):
+            state.send(leader, Proposal(rank, (left,)))
+        # The neighbours must not mistake the silence for a failure. They act only if no leader does.
+        for neighbour in self._detector:
+            if neighbour.alive.node_id not in leaders and (neighbour.is_connected or neighbour.is_monitored):
+                state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
+        # A node that is alone tells its seeds, which may be about to admit it.
+        if len(state.view) == 1:
+            for contact in self._self_state.seeds.values():
+                state.send_to(contact, Proposal(0, (left,)))
 
     def start_in(self, view: View) -> None:
         """For simulations: begin as a member of this view, which must contain this node's own statement."""
@@ -413,6 +423,7 @@ class Membership:
     # -- messages: docs/spec/06-membership.md, section 3 ---------------------------------------------------------------
 
     def _record_sign_of_life(self, sender: str, message: MembershipMessage) -> None:
+        """Tell the failure detector that a neighbour was heard, unless another process of that name is the sender."""
         neighbour: Neighbour | None = self._detector.get(sender)
         if neighbour is None:
             return
@@ -440,6 +451,7 @@ class Membership:
             state.send(sender, HeartbeatAnswer(state.own.incarnation, state.view.digest))
             self._heartbeats.polled_by(sender)
         self.exchange.process_digest(sender, message.digest)
+        # A poll has the number -1, and carries no digest of rulings.
         if message.number >= 0:
             self._rulings.process_digest(sender, message.rulings)
 
@@ -447,9 +459,7 @@ class Membership:
         self.exchange.process_digest(sender, message.digest)
 
     def _on_hello(self, sender: str, message: Hello) -> None:
-        """Handle the hello of a member, of a removed node, of a node with another view, or of a node that wants to
-        join.
-        """
+        """Handle a node's introduction, depending on whether it is a member, was removed, or is new."""
         state = self.state
         alive = message.alive
         if alive.node_id != sender or not state.verifies(alive):
@@ -457,31 +467,32 @@ class Membership:
         if sender == state.own.node_id:
             self._merger.handle_duplicate_name(alive)
             return
+
         state.meet(alive.contact)
         member = state.member(sender)
         if member is not None and member.order >= alive.order:
-            self._greet(member, message)
+            self._answer_member_hello(member, message)
         elif not outlives(alive, state.gone.get(sender)):
             self._merger.notify_removed(sender)
-        elif message.size > 0:
-            self.exchange.process_digest(sender, message.digest)
-        else:
-            # A size of 0 is a request to join.
+        elif message.size == WANTS_TO_JOIN:
             self._proposals.put(alive)
             self.records.expect(alive, sender)
+        else:
+            # The sender belongs to another view, as after a partition. Compare the two views, so that they merge.
+            self.exchange.process_digest(sender, message.digest)
 
-    def _greet(self, member: Alive, hello: Hello) -> None:
+    def _answer_member_hello(self, member: Alive, hello: Hello) -> None:
         """Answer the hello of a member, which may not know this node, or may have another view."""
         state = self.state
         if hello.alive.incarnation < member.incarnation:
             state.send_to(hello.alive.contact, JoinRefusal("superseded", member.incarnation))
             return
-        # Only a hello of size 0 is sure to come from the sender's timer. Any other may be a reply to this node's own
+        # Only a request to join is sure to come from the sender's timer. Any other may be a reply to this node's own
         # hello, so answering it is rate-limited.
-        is_question = hello.size == 0
-        if hello.digest != state.view.digest and (is_question or self.greetings.allows(member.node_id, state.now)):
+        is_join_request = hello.size == WANTS_TO_JOIN
+        if hello.digest != state.view.digest and (is_join_request or self.greetings.allows(member.node_id, state.now)):
             state.send(member.node_id, Hello(state.own, state.view.digest, len(state.view)))
-        if hello.size > 0:
+        if not is_join_request:
             self.exchange.process_digest(member.node_id, hello.digest)
 
     def _on_proposal(self, sender: str, message: Proposal) -> None:
@@ -490,12 +501,14 @@ class Membership:
             if isinstance(statement, Left) and self.state.verifies(statement):
                 self._detector.record_leave(statement)
             elif isinstance(statement, Left):
+                # Only members' statements can be verified here. This one may be from a node that is still joining.
                 self._proposals.withdraw_newcomer(statement)
             elif isinstance(statement, Alive) and sender in self.state.view.members:
                 self.records.expect(statement, sender)
         self._leader.take(sender, message.rank, message.statements)
 
     def _on_suspect_query(self, sender: str, message: SuspectQuery) -> None:
+        """Answer a leader that asks whether an accused node, which may be this one, is alive."""
         state = self.state
         own = self.state.own
         if message.node_id == own.node_id:
@@ -517,10 +530,10 @@ class Membership:
         if reason is AccusationReason.LOSSY:
             return neighbour.is_sound
         # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
-        if not (neighbour.has_answered and self._detector.has_heard_from(node_id)):
-            self._detector.investigate(neighbour, leader)
-            return False
-        return True
+        if neighbour.has_answered and self._detector.has_heard_from(node_id):
+            return True
+        self._detector.investigate(neighbour, leader)
+        return False
 
     def _on_refutation(self, sender: str, message: Refutation) -> None:
         self._leader.refute(sender, message)
@@ -529,10 +542,11 @@ class Membership:
         self.exchange.process_notice(sender, message.digest)
 
     def _on_view_request(self, sender: str, message: ViewRequest) -> None:
+        """Send the changes that the sender lacks. A sender that may be unknown here has included its statement."""
         alive = message.alive
         if alive is not None and alive.node_id == sender:
             if self.is_alone(alive, message.digest):
-                self._on_hello(sender, Hello(alive, message.digest, size=0))
+                self._on_hello(sender, Hello(alive, message.digest, size=WANTS_TO_JOIN))
                 return
             self.state.meet(alive.contact)
         body = self.exchange.answer(message)
@@ -548,6 +562,7 @@ class Membership:
         return digest == alive.token and (member is None or member.order < alive.order)
 
     def _on_view_update(self, sender: str, message: ViewUpdate) -> None:
+        """Merge another node's view into this one, and tell the sender of any departures that it has missed."""
         state = self.state
         # Only the current view is skipped. An earlier one can return, when the member that joined last leaves.
         if message.digest == state.view.digest:
@@ -555,7 +570,7 @@ class Membership:
         put, refuted = self._merger.select_alive(message)
         drop = self._merger.select_departures(sender, message, put)
         if refuted:
-            state.send(sender, ViewUpdate(base=0, digest=0, gone=tuple(refuted)))
+            state.send(sender, departure_notice(*refuted))
         if put or drop:
             self._install(put, drop, sender, message)
         else:
@@ -628,17 +643,17 @@ class Membership:
         self._due = -FOREVER if self.left else min(self._heartbeats.due, self._detector.due, self._rare_due)
         return self.state.effects
 
-    def _do_due(self) -> None:
+    def _run_due_timers(self) -> None:
         now = self.state.now
         if self._detector.due <= now:
             self._detector.handle_timeout()
         if self._rare_due <= now:
-            self._do_rare()
+            self._run_rare_timers()
         if self._heartbeats.due <= now:
             self._heartbeats.beat()
 
-    def _do_rare(self) -> None:
-        """Do the work that is rarely due."""
+    def _run_rare_timers(self) -> None:
+        """Run the timers that are rarely due: those of proposals, decisions, joining and missing records."""
         now = self.state.now
         if self._proposals.due <= now:
             self._proposals.handle_timeout()
@@ -646,11 +661,16 @@ class Membership:
         if self._leader.due <= now:
             put, drop = self._leader.decide()
             if put or drop:
-                self._install(put, drop, "")
+                self._install(put, drop, source="")
         if self._self_state.due <= now:
             self._self_state.handle_timeout()
         if self.records.due <= now:
             self.records.handle_timeout()
+
+    # -- installing a view ---------------------------------------------------------------------------------------------
+
+    def _remove_revoked(self, revoked: list[Departure]) -> None:
+        self._install(put=[], drop=revoked, source="")
 
     def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
         """Switch to the next view, which adds or updates the members ``put`` and removes ``drop``, and spread it.
@@ -738,6 +758,7 @@ class ViewMerger:
         """The new and proved departures. An unproved one is sent to the node that it names, which may refute it."""
         returning = {alive.node_id: alive for alive in put}
         state = self.state
+        is_notice = body.digest == 0  # See ``departure_notice``.
         drop: list[Departure] = []
         for gone in body.gone:
             node_id = gone.node_id
@@ -747,25 +768,26 @@ class ViewMerger:
             member = state.member(node_id)
             if member is None:
                 if node_id not in state.gone:
-                    self._record_unknown_departure(gone, is_answer=body.digest == 0)
+                    self._record_unknown_departure(gone, is_notice=is_notice)
             elif outlives(member, gone):
                 continue
             elif self._believes(gone):
                 if not self._has_returned(returning, gone):
                     drop.append(gone)
             else:
-                state.send(node_id, ViewUpdate(base=0, digest=0, gone=(gone,)))
+                state.send(node_id, departure_notice(gone))
         return drop
 
-    def _record_unknown_departure(self, gone: Departure, *, is_answer: bool) -> None:
+    def _record_unknown_departure(self, gone: Departure, *, is_notice: bool) -> None:
         """Process the departure of a node that is unknown here."""
         state = self.state
         if len(state.view) == 1:
             # A joining node cannot check the departure, and trusts the member that admits it.
             state.record_unverified(gone)
-        elif is_answer:
-            # This node has proposed the departed one, which must now learn that it was removed.
-            state.send(gone.node_id, ViewUpdate(base=0, digest=0, gone=(gone,)))
+        elif is_notice:
+            # The notice answers this node's proposal to admit the departed node. Pass it on, so that the node learns
+            # why it is not admitted.
+            state.send(gone.node_id, departure_notice(gone))
 
     @staticmethod
     def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:
@@ -794,9 +816,9 @@ class ViewMerger:
         neighbour = self._detector.get(node_id)
         if neighbour is None or self.state.own_kind is NodeKind.CLIENT:
             return False
-        if neighbour.watch in HEARTBEATS or neighbour.is_doubted:
+        if neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.is_doubted:
             return False
-        self._detector.check(neighbour)
+        self._detector.monitor_until_heard(neighbour)
         return True
 
     def notify_removed(self, sender: str) -> None:
@@ -804,7 +826,7 @@ class ViewMerger:
         state = self.state
         gone = state.gone.get(sender)
         if gone is not None and self._removal_notices.allows(sender, state.now):
-            state.send(sender, ViewUpdate(base=0, digest=0, gone=(gone,)))
+            state.send(sender, departure_notice(gone))
 
     def handle_duplicate_name(self, alive: Alive) -> None:
         """React to another node that uses this node's name."""

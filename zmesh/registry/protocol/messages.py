@@ -46,6 +46,8 @@ from zmesh.base.records import (
 
 # The limit on ``Heartbeat.pause``. With eight neighbours, each heartbeat then still reaches two of them.
 MAX_PAUSE: Final = 3
+# With this value of ``Hello.size``, the sender asks to have its statement put into the view.
+WANTS_TO_JOIN: Final = 0
 
 _S = TypeVar("_S", Alive, Left, Accusation)
 
@@ -156,6 +158,11 @@ class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
     digest: Unsigned
     alive: Annotated[tuple[Alive, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     gone: Annotated[tuple[Departure, ...], Meta(max_length=MAX_STATEMENTS)] = ()
+
+
+def departure_notice(*gone: Departure) -> ViewUpdate:
+    """Build an update that describes no view, and only tells its receiver that these nodes left or were removed."""
+    return ViewUpdate(base=0, digest=0, gone=gone)
 
 
 class JoinRefusal(Struct, array_like=True, frozen=True, tag=41):

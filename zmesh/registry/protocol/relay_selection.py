@@ -3,6 +3,14 @@
 If this node can dial a peer but hears nothing from it, it asks the peer to *dial back*. If that fails, the peer names
 the relays that it can reach. This node then opens a *tunnel*, a standing connection, to one of those relays. The peer
 counts as *served* while such a tunnel is up. The node also keeps a *reserve* tunnel, to a relay on another machine.
+
+For example, a laptop behind a NAT dials a server. This takes two *questions*, each of which is sent with a handshake:
+
+1. The laptop asks ``DIAL_BACK``. The server answers that it could not connect, and offers to be a relay.
+2. The laptop asks ``RELAY``. The server answers with its relay port, as an *offset* from its first port.
+3. The laptop opens a tunnel to that port, and announces the relay in its record, so that peers can use it.
+
+If neither node can dial the other, the peer's failure arrives as a *report* through a third member instead.
 """
 
 from __future__ import annotations
@@ -24,18 +32,18 @@ MAX_QUESTIONS: Final = 4
 # This limits both the remembered questions and the remembered failures of dial-backs.
 MAX_REMEMBERED: Final = 256
 # The search for a reserve relay ends once this many members have dialled back successfully.
-MAX_DIALLING: Final = 32
+MAX_DIALLED_BACK: Final = 32
 # This backoff applies before a peer is asked the same question again.
 ASK_AGAIN: Final = Backoff(1.0, 30.0)
 # This shorter backoff applies to a peer whose dial-back has failed, while this node has no tunnel. The peer may have
 # learned of a relay in the meantime.
 ASK_UNSERVED: Final = Backoff(1.0, 2.0)
 # While a tunnel is down, its relay is asked again at this interval, because it may have restarted.
-DOWN_S: Final = 1.0
+ASK_WHILE_DOWN_S: Final = 1.0
 # If a relay's tunnel is not up after this time, the node tries other relays or reports the failure.
-FAILED_S: Final = 3.0
+TUNNEL_TIMEOUT_S: Final = 3.0
 # The node seeks a relay for this long after a failed dial-back. A failure that still matters recurs within that time.
-RENEWED_S: Final = 9.0
+FAILURE_LIFETIME_S: Final = 9.0
 # When all tunnels have been idle for this long, the peers that could not dial back are asked to try again.
 IDLE_S: Final = 5.0
 # This replaces ``IDLE_S`` while no tunnel is up. It also limits how long a peer's offer to relay counts as recent.
@@ -90,6 +98,8 @@ RelayEffect = AskDialBack | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelay
 
 
 class _Relay(Struct):
+    """A member that has agreed to relay for this node, and the state of the tunnel to it."""
+
     contact: Contact
     offset: int
     # ``is_up`` and ``is_busy`` have been unchanged since this time.
@@ -155,16 +165,22 @@ class RelaySelector:
     def awaited(self, now: float) -> set[str]:
         """The relays whose first tunnel may be up in a moment. Safe on any thread."""
         relays = list(self._relays.items()) if not self.via else []
-        return {node_id for node_id, relay in relays if not relay.serial and now - relay.since < FAILED_S}
+        return {node_id for node_id, relay in relays if not relay.serial and now - relay.since < TUNNEL_TIMEOUT_S}
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
 
     def suspect_unreachable(self, now: float, contact: Contact) -> list[RelayEffect]:
         """Process a sign that this peer may not be able to dial this node."""
-        failed = self._failures.get(contact.node_id)
-        has_reported = failed is not None and failed.is_forwarded and now - failed.at < RENEWED_S * self._timeout_scale
-        # Do not ask a working relay, nor a peer that has recently reported its failure and is served already.
-        if contact.node_id not in self._relays_up() and not (failed and has_reported and self._is_served(failed)):
+        if contact.node_id not in self._relays_up() and not self._is_report_resolved(now, contact.node_id):
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
         return self._take_effects()
+
+    def _is_report_resolved(self, now: float, node_id: str) -> bool:
+        """Whether the peer has recently reported that it cannot dial this node, and a tunnel serves it already."""
+        failed = self._failures.get(node_id)
+        if failed is None or not failed.is_forwarded:
+            return False
+        return now - failed.at < FAILURE_LIFETIME_S * self._timeout_scale and self._is_served(failed)
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
         """Use this relay without waiting for a dial-back, which is sure to fail."""
@@ -207,7 +223,7 @@ class RelaySelector:
         elif answer.failure is not None:
             # The failure is "", so the dial-back has succeeded. None would mean that it was not tried.
             self._failures.pop(node_id, None)
-            if self._relays and len(self._dialled_back) < MAX_DIALLING:
+            if self._relays and len(self._dialled_back) < MAX_DIALLED_BACK:
                 self._dialled_back.add(node_id)
         self._find_relays_for_peers(now)
         return self._take_effects()
@@ -216,7 +232,8 @@ class RelaySelector:
         """Process a peer's ``PathReport``, which counts as a failed dial-back."""
         node_id = contact.node_id
         known = self._failures.get(node_id)
-        if known is not None and not known.is_forwarded and now - known.at < FAILED_S * self._timeout_scale:
+        # The peer's own recent answer takes precedence over a report.
+        if known is not None and not known.is_forwarded and now - known.at < TUNNEL_TIMEOUT_S * self._timeout_scale:
             return []
         if known is not None or len(self._failures) < MAX_REMEMBERED:
             self._failures[node_id] = _FailedDialBack(contact, answer, now, is_forwarded=True)
@@ -284,28 +301,32 @@ class RelaySelector:
 
         ``members`` is empty if this node is alone. ``candidates`` are the members that offer to relay.
         """
-        up = self._relays_up()
-        for node_id, relay in list(self._relays.items()):
-            if not relay.is_up and not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
-                self._drop(node_id)
-            elif not relay.is_up and relay.ask_at <= now and node_id not in self._open_questions:
-                relay.ask_at = now + DOWN_S * self._timeout_scale
-                ask = AskDialBack(relay.contact, RelayQuestion.RELAY)
-                self._open_questions[node_id] = ask
-                self._effects.append(ask)
+        has_tunnel = bool(self._relays_up())
+        self._retry_broken_tunnels(now)
         if self.wants_reserve:
-            self._seek_reserve(now, candidates, has_tunnel=bool(up))
+            self._seek_reserve(now, candidates, has_tunnel=has_tunnel)
         if members:
             self._drop_unused(now, members)
         self._find_relays_for_peers(now)
         return self._take_effects()
 
-    # -- steps ---------------------------------------------------------------------------------------------------------
+    # -- keeping enough tunnels ----------------------------------------------------------------------------------------
+
+    def _retry_broken_tunnels(self, now: float) -> None:
+        """Ask each relay whose tunnel is down for its port again, or drop the relay if it is of no more use."""
+        for node_id, relay in list(self._relays.items()):
+            if relay.is_up:
+                continue
+            if not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
+                self._drop(node_id)
+            elif relay.ask_at <= now and node_id not in self._open_questions:
+                relay.ask_at = now + ASK_WHILE_DOWN_S * self._timeout_scale
+                self._send_question(relay.contact, RelayQuestion.RELAY)
 
     def _seek_reserve(self, now: float, candidates: Iterable[Contact], *, has_tunnel: bool) -> None:
         """Ask one member that could become a reserve relay to dial back."""
         untried: Iterable[Contact] = ()
-        if len(self._dialled_back) < MAX_DIALLING:
+        if len(self._dialled_back) < MAX_DIALLED_BACK:
             untried = (
                 peer for peer in candidates if peer.node_id not in self._dialled_back and self._is_useful_reserve(peer)
             )
@@ -340,6 +361,8 @@ class RelaySelector:
         is_elsewhere = contact.machine not in self._machines_up()
         return self.wants_reserve and (is_elsewhere or len(self._relays_up()) < TARGET_TUNNELS)
 
+    # -- questions and offers ------------------------------------------------------------------------------------------
+
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
         """Ask a peer a question, unless its backoff or a limit prevents that. Returns whether it was asked."""
         key = f"{question.value} {contact.node_id}"
@@ -351,15 +374,20 @@ class RelaySelector:
         )
         if ask_at > now or contact.node_id in self._open_questions or questions >= MAX_QUESTIONS:
             return False
+
         if len(self._backoffs) >= MAX_REMEMBERED:
             del self._backoffs[next(iter(self._backoffs))]
-        times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
+        has_backoff_expired = now > ask_at + ASK_AGAIN.longest_s
+        times = 1 if has_backoff_expired else times + 1
         backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._relays_up() else ASK_AGAIN
         self._backoffs[key] = now + backoff.pause_s(times) * self._timeout_scale, times
+        self._send_question(contact, question)
+        return True
+
+    def _send_question(self, contact: Contact, question: RelayQuestion) -> None:
         ask = AskDialBack(contact, question)
         self._open_questions[contact.node_id] = ask
         self._effects.append(ask)
-        return True
 
     def _ask_to_relay(self, now: float, contact: Contact) -> bool:
         has_room = len(self._relays_up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
@@ -375,6 +403,7 @@ class RelaySelector:
         if not offset:
             self._drop(node_id)
         elif relay is not None and relay.offset == offset:
+            # The offer is unchanged. If the relay has restarted, its tunnel gets the full time to come up again.
             if relay.contact.incarnation != contact.incarnation and not relay.is_up:
                 relay.since = now
             relay.contact = contact
@@ -384,7 +413,7 @@ class RelaySelector:
                 if not down:
                     return
                 self._drop(down[0])
-            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + DOWN_S * self._timeout_scale)
+            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + ASK_WHILE_DOWN_S * self._timeout_scale)
             self._effects.append(OpenTunnel(node_id, offset))
 
     def _drop(self, node_id: str) -> None:
@@ -408,6 +437,8 @@ class RelaySelector:
             self.via = via
             self._effects.append(AnnounceRelays(via))
 
+    # -- serving the peers that cannot dial this node ------------------------------------------------------------------
+
     def _is_served(self, failed: _FailedDialBack) -> bool:
         up = self._relays_up()
         return any(contact.node_id in up for contact in failed.relays)
@@ -419,36 +450,42 @@ class RelaySelector:
 
     def _find_relays_for_peers(self, now: float) -> None:
         """Find a relay for each recently failed dial-back that has none, or report why there is none."""
-        wait_s = FAILED_S * self._timeout_scale
-        for node_id, failed in self._failures.items():
-            if self._is_served(failed) or now - failed.at > RENEWED_S * self._timeout_scale:
-                continue
-            names = [contact.node_id for contact in failed.relays]
-            tried = [self._relays[name] for name in names if name in self._relays]
-            # Give a tunnel that is being opened, and then an open question, time to succeed.
-            if any(now - relay.since < wait_s for relay in tried):
-                continue
-            asked = [
-                self._open_questions[name].question
-                for name in names
-                if name in self._open_questions and name not in self._relays
-            ]
-            # A dial-back of the peer that has sent a report will probably stay unanswered.
-            is_asking = RelayQuestion.RELAY in asked if failed.is_forwarded else bool(asked)
-            if is_asking and now - failed.at < wait_s:
-                continue
-            # Ask another of the peer's relays. If the time is up nevertheless, report the failure below.
-            has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
-            if has_asked and now - failed.at < wait_s:
-                continue
-            if failed.is_forwarded:
-                # The peer that sent the report decides when its failure counts as lasting.
-                continue
-            if tried:
-                relay = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
-                self._effects.append(PeerCannotDial(node_id, failed.answer, tried[0].failure, relay))
-            elif not names or now - failed.at >= wait_s:
-                self._effects.append(PeerCannotDial(node_id, failed.answer))
+        for failed in self._failures.values():
+            if not self._is_served(failed) and now - failed.at <= FAILURE_LIFETIME_S * self._timeout_scale:
+                self._find_relay_for(now, failed)
+
+    def _find_relay_for(self, now: float, failed: _FailedDialBack) -> None:
+        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or report failure."""
+        timeout_s = TUNNEL_TIMEOUT_S * self._timeout_scale
+        has_time_left = now - failed.at < timeout_s
+        tried = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
+        is_tunnel_opening = any(now - relay.since < timeout_s for relay in tried)
+        if is_tunnel_opening or (has_time_left and self._awaits_answer_for(failed)):
+            return
+
+        # This stops at the first relay that can be asked.
+        has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
+        if has_asked and has_time_left:
+            return
+
+        if failed.is_forwarded:
+            # The peer that sent the report decides when its failure counts as lasting.
+            return
+        peer = failed.contact.node_id
+        if tried:
+            address = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
+            self._effects.append(PeerCannotDial(peer, failed.answer, tried[0].failure, address))
+        elif not failed.relays or not has_time_left:
+            self._effects.append(PeerCannotDial(peer, failed.answer))
+
+    def _awaits_answer_for(self, failed: _FailedDialBack) -> bool:
+        """Whether a question is open to a member that could become a relay for this peer."""
+        candidates = [contact.node_id for contact in failed.relays if contact.node_id not in self._relays]
+        questions = [self._open_questions[name].question for name in candidates if name in self._open_questions]
+        if failed.is_forwarded:
+            # A dial-back of the peer that has sent a report will probably stay unanswered, so it does not count.
+            return RelayQuestion.RELAY in questions
+        return bool(questions)
 
     def _drop_unused(self, now: float, members: Collection[str]) -> None:
         """Drop the relays once all are idle, and no peer still fails to dial back.

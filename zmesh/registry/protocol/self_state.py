@@ -5,7 +5,8 @@ heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if
 this one.
 
 A *view* is the list of members, which holds a signed ``Alive`` statement of each. A node's *incarnation* identifies one
-run of its process, and is normally its start time in milliseconds.
+run of its process, and is normally its start time in milliseconds. Of two statements of one node, the one with the
+higher ``order`` is newer. In a *small* view all members observe each other; a larger view is *wide* (see ``view.py``).
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal
-from zmesh.registry.protocol.failure_detector import MIN_WINDOW, FailureDetector, Neighbour
+from zmesh.registry.protocol.failure_detector import MIN_LOSS_SAMPLE, FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
     MAX_PAUSE,
+    WANTS_TO_JOIN,
     BumpIncarnation,
     Heartbeat,
     Hello,
@@ -84,18 +86,18 @@ class IncarnationBumper:
 
     def request_incarnation(self, above: int) -> bool:
         """Request an incarnation once, since the driver may need a moment. Returns whether it was requested now."""
-        is_new = max(self._requested_above + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
-        if is_new:
-            self._requested_above = above
-            self.state.effects.append(BumpIncarnation(above))
-        return is_new
+        if self.has_asked_above(above) or above < self.state.own.incarnation or above > MAX_INCARNATION:
+            return False
+        self._requested_above = above
+        self.state.effects.append(BumpIncarnation(above))
+        return True
 
 
 # A node asks at most this many others for admission.
 MAX_SEEDS: Final = 16
 # If this fraction of the members is removed, the network was probably partitioned, and the other side may have removed
 # this node.
-CUT_SHARE: Final = 0.2
+PARTITION_SHARE: Final = 0.2
 # If this node has been in contact with most neighbours for this long, its own network did not cause its removal.
 MIN_STEADY_S: Final = 5.0
 # A removed node has lost contact if nobody has repeated the report of its removal for this long.
@@ -104,7 +106,7 @@ CONTACT_GAP_S: Final = 3.0
 # may fail again at once.
 FIRST_WAITS_S: Final = (3.0, 5.0)
 # A removal counts as evidence of a partition for this long.
-CUT_S: Final = 60.0
+PARTITION_MEMORY_S: Final = 60.0
 # A node that is removed repeatedly waits at most this multiple of ``steady_s`` before it returns.
 MAX_WAIT_FACTOR: Final = 4
 
@@ -136,12 +138,11 @@ class SelfState:
         self._removal: Removal | None = None
         self.bumper = self.bumper_type(state)
 
-        # These four timers start a return after a removal, a request for admission, a greeting to a lost member, and a
-        # new life after a partition. ``due`` is the earliest of them.
-        self._return_at = FOREVER
-        self._hello_at = FOREVER
-        self._reunion_at = FOREVER
-        self._restate_at = FOREVER
+        # Each timer is ``FOREVER`` while it is off, and ``due`` is the earliest of them.
+        self._return_at = FOREVER  # Return after a removal.
+        self._hello_at = FOREVER  # Ask for admission.
+        self._reunion_at = FOREVER  # Greet a removed member, which may be on the other side of a partition.
+        self._new_life_at = FOREVER  # Increment ``life``, in case the other side has removed this node.
         self.due = FOREVER
 
     @property
@@ -182,7 +183,7 @@ class SelfState:
         self._record_contact()
         if gone.life < own.life:
             # This node has already returned from that removal, so tell the informer.
-            state.send(informer, Hello(own, state.view.digest, size=0))
+            state.send(informer, Hello(own, state.view.digest, size=WANTS_TO_JOIN))
             return
         if self._removal is None or gone.life > self._removal.life:
             self._removal = gone
@@ -192,10 +193,10 @@ class SelfState:
         self._update_due()
 
     def seen_in_view(self, alive: Alive) -> None:
-        """Process this node's own statement in a new view. If it is newer than the removal, this node is back.
+        """Process the statement that a new view has about this node.
 
-        If it is older than the latest statement, which nobody received because this node was alone, propose the latest
-        again.
+        An outdated statement is replaced by proposing the latest one, which this node may have made while it was alone.
+        A current statement that is newer than this node's removal means that the node is back.
         """
         state = self.state
         if alive.order < state.own.order and len(state.view) > 1 and not self.is_out:
@@ -207,9 +208,9 @@ class SelfState:
 
     def many_removed(self, removed: int, size: int) -> None:
         """After many removals at once, plan to state a new life: the others may have removed this node too."""
-        if removed >= max(2, CUT_SHARE * size) and self._restate_at == FOREVER:
+        if removed >= max(2, PARTITION_SHARE * size) and self._new_life_at == FOREVER:
             wait_s = self._detector.timings.accuse_after_s
-            self._restate_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
+            self._new_life_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
             self._update_due()
 
     def restate(self, **changes: object) -> None:
@@ -245,24 +246,32 @@ class SelfState:
             return 0.0
         if state.now - self._returned_at > state.settings.forget_after_s:
             self._returns = 0
-        is_lossy = any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations)
-        was_steady = state.now - self._detector.steady_since >= MIN_STEADY_S
-        if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
-            if was_steady and not self._returns:
-                return 0.0
-            return FIRST_WAITS_S[min(self._returns, 1)]
-        steady_s = state.settings.steady_s
+
+        if any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations):
+            return self._long_delay_s()
+        had_good_contact = state.now - self._detector.steady_since >= MIN_STEADY_S
+        if had_good_contact and not self._returns:
+            return 0.0
+        is_flapping = not had_good_contact and self._returns >= len(FIRST_WAITS_S)
+        if is_flapping and not self.has_seen_partition:
+            return self._long_delay_s()
+        return FIRST_WAITS_S[min(self._returns, 1)]
+
+    def _long_delay_s(self) -> float:
+        """Return the delay for a node with an unreliable network. It grows with each return after the first few."""
+        steady_s = self.state.settings.steady_s
         return Backoff(steady_s, MAX_WAIT_FACTOR * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
 
     @property
     def has_seen_partition(self) -> bool:
         """Whether many members were removed lately, in one view or, as with a bridge between the sides, in several."""
         state = self.state
-        ends = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
-        recent = sum(1 for at in ends if state.now - at < CUT_S)
-        return recent >= max(2, CUT_SHARE * len(state.view))
+        removed_at = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
+        recent = sum(1 for at in removed_at if state.now - at < PARTITION_MEMORY_S)
+        return recent >= max(2, PARTITION_SHARE * len(state.view))
 
     def _record_contact(self) -> None:
+        """Note that a member has just reported the removal, which shows that this node is in contact with the mesh."""
         now = self.state.now
         if now - self._contact_at > CONTACT_GAP_S and self._removal is not None and self._return_at < FOREVER:
             # Restart the wait, because contact must last for all of it.
@@ -280,22 +289,22 @@ class SelfState:
     def handle_timeout(self) -> None:
         now = self.state.now
         settings = self.state.settings
-        if self._restate_at <= now:
-            self._restate_at = FOREVER
+        if self._new_life_at <= now:
+            self._new_life_at = FOREVER
             self.restate(life=self.state.own.life + 1)
         if self._return_at <= now:
-            self._return()
+            self._rejoin()
         if self._hello_at <= now:
             should_repeat = self._request_admission()
             self._hello_at = now + settings.hello_interval_s if should_repeat else FOREVER
         if self._reunion_at <= now:
             # Probe more often in a wide mesh, where the merged view also needs time to spread.
-            pause = 1.0 if self.state.view.is_small_mesh else 0.5
-            self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
+            factor = 1.0 if self.state.view.is_small_mesh else 0.5
+            self._reunion_at = now + settings.reunion_interval_s * factor * self.state.random.uniform(0.75, 1.25)
             self._probe_lost_member()
         self._update_due()
 
-    def _return(self) -> None:
+    def _rejoin(self) -> None:
         """Announce a new life after a removal, or wait again if contact with the mesh was lost in the meantime."""
         removal = self._removal
         self._return_at = FOREVER
@@ -311,7 +320,7 @@ class SelfState:
     def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
         state = self.state
-        hello = Hello(state.own, state.view.digest, size=0)
+        hello = Hello(state.own, state.view.digest, size=WANTS_TO_JOIN)
         is_alone = len(state.view) == 1
         if self._removal is not None:
             state.send(self._informer, hello)
@@ -330,17 +339,19 @@ class SelfState:
         state = self.state
         state.forget_gone()
         probability = 2.0 * len(state.lost) / len(state.view)
-        if state.lost and not self.is_out and state.random.random() < probability:
-            lost = state.random.choice(list(state.lost.values()))
-            # A client that is not alone leaves lost clients to the other nodes.
-            is_left_to_others = state.own_kind is NodeKind.CLIENT and len(state.view) > 1
-            if not (is_left_to_others and state.kind_of(lost) is NodeKind.CLIENT):
-                state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
+        if not state.lost or self.is_out or state.random.random() >= probability:
+            return
+        lost = state.random.choice(list(state.lost.values()))
+        # A client that is not alone leaves lost clients to the other nodes.
+        skips_clients = state.own_kind is NodeKind.CLIENT and len(state.view) > 1
+        if skips_clients and state.kind_of(lost) is NodeKind.CLIENT:
+            return
+        state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
 
     def _update_due(self) -> None:
         if self._removal is not None:
             self._hello_at = min(self._hello_at, self.state.now + self.state.settings.hello_interval_s)
-        self.due = min(self._return_at, self._hello_at, self._reunion_at, self._restate_at)
+        self.due = min(self._return_at, self._hello_at, self._reunion_at, self._new_life_at)
 
 
 # For ``ACCUSED_S`` after an accusation, a node sends heartbeats at ``ACCUSED_RATE`` times the normal rate.
@@ -348,6 +359,8 @@ ACCUSED_S: Final = 2.0
 ACCUSED_RATE: Final = 4.0
 # Each heartbeat interval is shortened at random by up to this fraction.
 JITTER: Final = 0.1
+# This value of ``Heartbeat.pause`` announces no pause.
+NO_PAUSE: Final = 0
 
 
 class HeartbeatSender:
@@ -397,7 +410,7 @@ class HeartbeatSender:
         neighbour = self._detector.get(node_id)
         if neighbour is not None:
             neighbour.skips = 0
-            neighbour.unpaused_beats = MIN_WINDOW
+            neighbour.unpaused_beats = MIN_LOSS_SAMPLE
 
     def set_slowdown(self, slowdown: float) -> None:
         """Adapt to a clock whose seconds last ``slowdown`` real seconds. Heartbeats keep their real times."""
@@ -426,12 +439,18 @@ class HeartbeatSender:
         for pause, contacts in self._audience(is_accused=is_accused).items():
             if contacts and not self._self_state.is_out:
                 heartbeat = Heartbeat(
-                    state.own.incarnation, self._number, state.view.digest, False, self.loads, self._rulings(), pause
+                    state.own.incarnation,
+                    self._number,
+                    state.view.digest,
+                    loads=self.loads,
+                    rulings=self._rulings(),
+                    pause=pause,
                 )
                 state.effects.append(SendToAll(contacts, heartbeat))
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
+
         interval_s = self._interval_s
         if is_accused:
             interval_s /= ACCUSED_RATE
@@ -450,27 +469,32 @@ class HeartbeatSender:
         is_slow_due = now + self._interval_s > self._slow_due
         if is_slow_due:
             self._slow_due = now + detector.local_timings.interval_s / self._slowdown
-        if not (self.loads or self._load_readers or is_accused):
-            audience = {0: detector.all_contacts if is_slow_due else detector.contacts}
-            _add_turn(audience, detector.fast_rotation, self._number)
-            if is_slow_due:
-                self._slow_beats += 1
-                _add_turn(audience, detector.slow_rotation, self._slow_beats)
-            return audience
-        # A node that has loads, or is accused, sends to all connected neighbours without pauses. When its loads end,
-        # everyone who received them gets one more heartbeat, which clears them.
-        for neighbour in detector:
+        if self.loads or self._load_readers or is_accused:
+            return {NO_PAUSE: self._widest_audience()}
+
+        audience = {NO_PAUSE: detector.all_contacts if is_slow_due else detector.contacts}
+        _add_turn(audience, detector.fast_rotation, self._number)
+        if is_slow_due:
+            self._slow_beats += 1
+            _add_turn(audience, detector.slow_rotation, self._slow_beats)
+        return audience
+
+    def _widest_audience(self) -> tuple[Contact, ...]:
+        """End all pauses, and return all connected neighbours, because this node has loads to report or is accused.
+
+        When the loads end, everyone who has received them gets one more heartbeat, which clears them.
+        """
+        receivers = []
+        for neighbour in self._detector:
             neighbour.skips = 0
-        readers = [
-            neighbour.alive
-            for neighbour in detector
-            if neighbour.is_connected
-            or neighbour.is_monitored
-            or (neighbour.alive.node_id in self._load_readers and not self.loads)
-        ]
-        names = dict.fromkeys(alive.node_id for alive in readers)
-        self._load_readers = self._load_readers | names if self.loads else {}
-        return {0: tuple(alive.contact for alive in readers)}
+            has_stale_loads = not self.loads and neighbour.alive.node_id in self._load_readers
+            if neighbour.is_connected or neighbour.is_monitored or has_stale_loads:
+                receivers.append(neighbour.alive)
+        if self.loads:
+            self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
+        else:
+            self._load_readers = {}
+        return tuple(alive.contact for alive in receivers)
 
 
 def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:

@@ -1,4 +1,4 @@
-"""Views, and how they and the members' records reach every node.
+"""Views, and how they reach every node.
 
 A *view* is the set of members at one moment, and is identified by its *digest*. For each member it has a signed
 ``Alive`` statement, or *statement of life*. That statement has only the hash of the member's *record*, its full
@@ -10,11 +10,13 @@ all nodes with the same view derive the same neighbours, and no node chooses whi
 all members are neighbours. Seen from a member, its neighbours are its *observers*, which *accuse* it if it fails.
 
 A statement names its node's *incarnation*, which grows with each restart, and its *life*, which grows when the node
-returns after a removal. Two lists describe the change from one view to the next: ``put`` has the new or changed
-statements, and ``drop`` has the members that have left or were removed.
+returns after a removal. Of two statements of one node, the one with the higher ``order`` is newer.
 
-``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``RecordStore`` fetches the
-records of members, and ``ViewExchange`` spreads new views.
+A few members, the *leaders*, make the next view (``view_change.py``). Two lists describe the change: ``put`` has the
+new or changed statements, and ``drop`` has the *departures* of the members that have left or were removed.
+
+``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``ViewExchange`` spreads new
+views. The records are fetched separately (``record_store.py``).
 """
 
 from __future__ import annotations
@@ -27,13 +29,9 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from msgspec import Struct, field
-
-from zmesh.base.backoff import Backoff
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import (
-    MAX_RECORD_BYTES,
     Accusation,
     AccusationReason,
     Alive,
@@ -45,16 +43,13 @@ from zmesh.base.records import (
     Signer,
     Statement,
 )
-from zmesh.errors import ProtocolViolation, check
+from zmesh.errors import ProtocolViolation
 from zmesh.registry.protocol.codec import known_record
 from zmesh.registry.protocol.messages import (
     Hello,
     MembershipEffect,
     MembershipMessage,
     NotifyMember,
-    NotifyRecord,
-    RecordRequest,
-    Records,
     ReportIncident,
     SendToNode,
     ViewNotice,
@@ -67,6 +62,7 @@ if TYPE_CHECKING:
     import random
 
 
+FOREVER: Final = float("inf")
 RINGS = 4
 # A proposal goes to this many leaders at once.
 LEADERS = 3
@@ -160,6 +156,7 @@ class View:
         return self._registrars
 
     def _pick_leaders(self, seed: int, attempt: int) -> tuple[str, ...]:
+        """Pick consecutive members of the first ring. ``seed`` sets the start, and each attempt takes the next few."""
         ring = self._rings[0]
         # Fibonacci hashing: the product with 2**64 / golden ratio spreads similar seeds over the ring.
         position = (seed * 0x9E3779B97F4A7C15) & DIGEST_MASK
@@ -234,7 +231,7 @@ def _build_view(view: View | None, put: list[Alive], drop: list[str], digest: in
 
 
 def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
-    """Return the changed ring. A join takes a binary search, and no comparison with each member."""
+    """Return a copy of the ring ``number``, with the names in ``fresh`` added and those in ``drop`` removed."""
     dropped = frozenset(drop)
     kept = [entry for entry in ring if entry[1] not in dropped] if dropped else list(ring)
     for node_id in fresh:
@@ -246,7 +243,7 @@ def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -
 
 # This limits how much malicious members can make this node store.
 MAX_MEMBERS = 16_384
-# This node remembers the contacts of this many non-members. The limit matches ``MAX_EXPECTED``.
+# This node remembers the contacts of this many non-members. The limit matches ``record_store.MAX_EXPECTED``.
 MAX_STRANGERS = 1024
 # This many past views are kept. A node that has missed more gets the full list of members.
 HISTORY = 8
@@ -361,6 +358,8 @@ class MembershipState:
         current = self.view.members.get(node_id)
         return current is not None and current.incarnation == incarnation and current.life == life
 
+    # -- observers, leaders and evidence -------------------------------------------------------------------------------
+
     def is_observer(self, accuser: str, node_id: str) -> bool:
         """Whether ``accuser`` watches the node: only its observers may accuse it."""
         return accuser in self.view.neighbours(node_id)
@@ -370,9 +369,16 @@ class MembershipState:
         view = self.view
         if not self.clients:
             return view.leaders(attempt)
-        passed_over = self.clients | {self.own.node_id} if self.own_kind is NodeKind.CLIENT else self.clients
-        in_order = dict.fromkeys(name for turn in range(len(view)) for name in view.leaders(attempt + turn))
-        return tuple(name for name in in_order if name not in passed_over)[:LEADERS] or view.leaders(attempt)
+        clients = self.clients
+        if self.own_kind is NodeKind.CLIENT:
+            clients = clients | {self.own.node_id}
+
+        # The leaders of later attempts move up in place of the clients.
+        candidates: dict[str, None] = {}
+        for later_attempt in range(attempt, attempt + len(view)):
+            candidates.update(dict.fromkeys(view.leaders(later_attempt)))
+        servers = tuple(name for name in candidates if name not in clients)
+        return servers[:LEADERS] or view.leaders(attempt)
 
     def asked_observers(self, node_id: str) -> list[str]:
         """The observers that a leader asks about an accused node, and waits for."""
@@ -390,9 +396,9 @@ class MembershipState:
             return "self" if incarnation == self.own.incarnation else "duplicate_name"
         member = self.member(node_id)
         gone = self.gone.get(node_id)
-        is_over = isinstance(gone, Left) and incarnation == gone.incarnation
-        is_older = incarnation < max(known.incarnation for known in (member, gone, contact) if known is not None)
-        return "superseded" if is_over or is_older else ""
+        has_left = isinstance(gone, Left) and incarnation == gone.incarnation
+        has_later_run = any(known.incarnation > incarnation for known in (member, gone) if known is not None)
+        return "superseded" if has_left or has_later_run else ""
 
     def ended_in(self, contact: Contact) -> int:
         """Return the incarnation in which the contact's name left or was removed, or 0 for a member or unknown name.
@@ -446,29 +452,31 @@ class MembershipState:
 
     # -- the difference between views ----------------------------------------------------------------------------------
 
-    def body_from(self, digest: int) -> ViewUpdate:
+    def update_from(self, digest: int) -> ViewUpdate:
         """Return the update that leads from the view with this digest to the current view."""
-        body = self._updates.get(digest)
-        if body is None:
-            body = self._updates[digest] = self._difference(digest)
-        return body
+        update = self._updates.get(digest)
+        if update is None:
+            update = self._updates[digest] = self._difference(digest)
+        return update
 
     def _difference(self, digest: int) -> ViewUpdate:
         old = self._history.get(digest)
         if old is None:
             # That view is not remembered, so send everything. The base 0 stands for the empty view.
-            ends = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
-            return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), ends)
+            departures = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
+            return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), departures)
         before = old.members
         after = self.view.members
         put = tuple(alive for node_id, alive in after.items() if before.get(node_id) is not alive)
         drop = tuple(self.gone[node_id] for node_id in before if node_id not in after and node_id in self.gone)
         return ViewUpdate(digest, self.view.digest, put, drop)
 
-    def install(self, put: list[Alive], drop: list[Departure], body: ViewUpdate | None = None) -> ViewUpdate:
+    # -- switching to the next view ------------------------------------------------------------------------------------
+
+    def install(self, put: list[Alive], drop: list[Departure], update: ViewUpdate | None = None) -> ViewUpdate:
         """Switch to the next view, report the changes, and return the update that leads there.
 
-        ``body`` is the update that another node has sent, if any. It is reused if it describes exactly this change.
+        ``update`` is the update that another node has sent, if any. It is reused if it describes exactly this change.
         """
         old = self.view
         self.record_departures(drop)
@@ -481,10 +489,10 @@ class MembershipState:
         self.view = new
         self.views += 1
         self.installed_at.append(self.now)
-        if body is None or (body.base, body.digest) != (old.digest, new.digest):
-            body = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
-        self._updates = {old.digest: body}
-        return body
+        if update is None or (update.base, update.digest) != (old.digest, new.digest):
+            update = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
+        self._updates = {old.digest: update}
+        return update
 
     def _remember(self, old: View) -> None:
         self._history[old.digest] = old
@@ -514,6 +522,7 @@ class MembershipState:
             if self.now - at >= self.settings.forget_after_s or len(self.gone) > MAX_MEMBERS:
                 gone = self.gone.pop(node_id)
                 del self.gone_at[node_id]
+                # A node that has left needs no contact, unless a later run of it has been introduced since.
                 stranger = self.strangers.get(node_id)
                 if isinstance(gone, Left) and stranger is not None and stranger.incarnation <= gone.incarnation:
                     del self.strangers[node_id]
@@ -545,6 +554,7 @@ class MembershipState:
         self.effects.append(NotifyMember(MemberEventKind.DIED, member, reason, has_ended=has_ended))
 
     def _event_kind(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
+        """Return the event for a member's new statement, or None if only its life has changed."""
         if before is None:
             gone = self.gone.get(after.node_id)
             is_same = gone is not None and gone.incarnation == after.incarnation
@@ -586,306 +596,6 @@ class MembershipState:
         self.effects.append(ReportIncident(kind=kind, source=source, reason=reason))
 
 
-# -- records: docs/spec/06-membership.md, section 7 --------------------------------------------------------------------
-
-FOREVER: Final = float("inf")
-HASH_BYTES: Final = 16
-# At most this many records are requested at once, which limits the memory that they need.
-MAX_ASKED: Final = 64
-# At most this many members wait here for a record that is being fetched. Others are told that it is missing.
-MAX_WAITING: Final = 16
-# An answer is sent as soon as it reaches this size. A single record may be larger.
-ANSWER_BYTES: Final = 1024 * 1024
-# The timeout of a request for a record grows with each attempt.
-REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)
-# In a wide view, records are forwarded in batches at this interval while more are expected. A leader gets each changed
-# record separately, and each would otherwise reach every member in a message of its own.
-FORWARD_INTERVAL_S: Final = 0.2
-# Unused records are deleted only once there are this many more records than known nodes.
-PRUNE_SLACK: Final = 64
-# The records of at most this many joining nodes are fetched before those nodes are members.
-MAX_EXPECTED: Final = 1024
-# Such an early fetch is abandoned after this many attempts.
-EXPECTED_ATTEMPTS: Final = 2
-
-
-def record_hash_of(record: bytes) -> bytes:
-    """The hash of a record, as in its node's statement; empty for an empty record."""
-    return hashlib.blake2b(record, digest_size=HASH_BYTES).digest() if record else b""
-
-
-class MissingRecord(Struct):
-    """A record that this node lacks and needs."""
-
-    record_hash: bytes
-    # This names the node that reported the record's hash.
-    source: str
-    attempt: int = 0
-    # This names the node that was last asked for the record.
-    asked: str = ""
-    deadline: float = FOREVER
-    # These members have requested the record from this node.
-    waiting: dict[str, None] = field(default_factory=dict)
-
-
-class RecordStore:
-    """Holds the records of members, and fetches missing ones.
-
-    Views contain only hashes. A node that learns a new hash asks the node that sent it, then the record's own node,
-    then neighbours. The hash is signed, so any member may answer, and none needs to be trusted. A member that is itself
-    waiting for the record forwards it on arrival. So a change crosses each link once, like the view that announced it.
-    """
-
-    def __init__(self, state: MembershipState, record: bytes) -> None:
-        self.state = state
-        # This maps each node's name to a (hash, record) pair.
-        self.records: dict[str, tuple[bytes, bytes]] = {}
-        # These records are missing. Each first waits in ``_queue``, and is in ``_asked`` while its request is open.
-        self.wants: dict[str, MissingRecord] = {}
-        self._queue: dict[str, None] = {}
-        self._asked: dict[str, None] = {}
-        # These nodes are joining, so their records are fetched in advance.
-        self.expected: dict[str, None] = {}
-        # This maps each waiting member to the (name, record) pairs that have arrived for it.
-        self._to_forward: dict[str, list[tuple[str, bytes]]] = {}
-        self._forward_at = -FOREVER
-        self.due = FOREVER
-        self.put_own(record)
-
-    def get(self, node_id: str) -> bytes | None:
-        """The member's current record, if it is here."""
-        member = self.state.member(node_id)
-        found = self.records.get(node_id)
-        if found is None or member is None:
-            return None
-        record_hash, record = found
-        return record if record_hash == member.record_hash else None
-
-    def kind_of(self, alive: Alive) -> NodeKind | None:
-        """The kind of a present or lost member, or None until its record has arrived."""
-        record_hash, record = self.records.get(alive.node_id, (b"", b""))
-        return kind_in(record) if record_hash == alive.record_hash else None
-
-    def accepts_pauses(self, node_id: str) -> bool:
-        """Whether a node understands ``Heartbeat.pause``. Ask only once ``kind_of`` has found its present record."""
-        try:
-            _, encoded = self.records[node_id]
-            return known_record(encoded).is_revision_7
-        except (KeyError, ProtocolViolation):
-            return False
-
-    def busy_limit_of(self, node_id: str) -> float:
-        """A node's busy limit in seconds, or 0 if it serves no functions.
-
-        A node whose latest record is missing may serve some: its first job can take the GIL before that is fetched.
-        """
-        try:
-            _, encoded = self.records[node_id]
-            record = known_record(encoded)
-        except (KeyError, ProtocolViolation):
-            return 0.0
-        return record.busy_limit_s if record.serves_functions or node_id in self.wants else 0.0
-
-    def put_own(self, record: bytes) -> None:
-        """Set this node's own record. Raises ``InternalError`` if it is too large for the other nodes."""
-        check(len(record) <= MAX_RECORD_BYTES, f"a record of {len(record)} bytes exceeds {MAX_RECORD_BYTES} bytes")
-        if record:
-            self.records[self.state.own.node_id] = (record_hash_of(record), record)
-
-    # -- the view changed ----------------------------------------------------------------------------------------------
-
-    def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
-        """Process a change of the view, received from ``source`` ("" if this node made it)."""
-        for alive in put:
-            self.expected.pop(alive.node_id, None)
-        for gone in drop:
-            self.wants.pop(gone.node_id, None)
-            self._asked.pop(gone.node_id, None)
-            if isinstance(gone, Left):
-                self.records.pop(gone.node_id, None)
-        for alive in put:
-            self._require_record(alive, source)
-        self._prune()
-
-    def expect(self, alive: Alive, source: str) -> None:
-        """Fetch the record of a joining node, reported by ``source``: all members will request it from this node."""
-        node_id = alive.node_id
-        if node_id not in self.state.view.members and node_id not in self.wants and alive.record_hash:
-            while len(self.expected) >= MAX_EXPECTED:
-                self._abandon(next(iter(self.expected)))
-            self.expected[node_id] = None
-            stored_hash, _ = self.records.get(node_id, (b"", b""))
-            if stored_hash != alive.record_hash:
-                self.wants[node_id] = MissingRecord(alive.record_hash, source)
-                self._queue[node_id] = None
-
-    def _abandon(self, node_id: str) -> None:
-        for known in (self.expected, self.wants, self._asked, self._queue):
-            known.pop(node_id, None)
-
-    def _require_record(self, alive: Alive, source: str) -> None:
-        """Report the record that a new statement names, or queue a request for it. Drop an outdated request."""
-        node_id = alive.node_id
-        want = self.wants.get(alive.node_id)
-        if want is not None and want.record_hash != alive.record_hash:
-            del self.wants[node_id]
-            self._asked.pop(node_id, None)
-            want = None
-        if node_id == self.state.own.node_id or not alive.record_hash or want is not None:
-            return
-        stored_hash, record = self.records.get(node_id, (b"", b""))
-        if stored_hash == alive.record_hash:
-            self.state.effects.append(NotifyRecord(alive, record))
-            return
-        self.wants[node_id] = MissingRecord(alive.record_hash, source)
-        self._queue[node_id] = None
-
-    def _prune(self) -> None:
-        known = (self.state.view.members, self.state.lost, self.expected)
-        if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
-            self.records = {
-                name: entry for name, entry in self.records.items() if any(name in group for group in known)
-            }
-
-    # -- asking --------------------------------------------------------------------------------------------------------
-
-    def flush(self) -> None:
-        """Request wanted records, up to ``MAX_ASKED`` at once, with one message to each node that is asked."""
-        if not self._queue:
-            return
-        asked: dict[str, list[tuple[str, bytes]]] = {}
-        while self._queue and len(self._asked) < MAX_ASKED:
-            node_id = next(iter(self._queue))
-            del self._queue[node_id]
-            want = self.wants.get(node_id)
-            if want is None or node_id in self._asked:
-                # The record is no longer needed, or a request for it is already open.
-                continue
-            self._asked[node_id] = None
-            want.deadline = (
-                self.state.now + REQUEST_TIMEOUT.pause_s(want.attempt + 1) * self.state.settings.timeout_scale
-            )
-            self.due = min(self.due, want.deadline)
-            want.asked = self.choose_source(node_id, want)
-            asked.setdefault(want.asked, []).append((node_id, want.record_hash))
-        for target, requested in asked.items():
-            self.state.send(target, RecordRequest(tuple(requested)))
-
-    def choose_source(self, node_id: str, want: MissingRecord) -> str:
-        """Choose whom to ask for a record: first the node that reported it, then its owner or a random neighbour."""
-        state = self.state
-        if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
-            return want.source
-        if want.attempt == 0:
-            asks_owner = True
-        elif want.attempt == 1:
-            # In a wide view a neighbour is asked before the owner, to which everybody would have to connect.
-            asks_owner = state.view.is_small_mesh
-        else:
-            asks_owner = want.attempt % 2 == 1
-        return node_id if asks_owner else state.random.choice(state.view.neighbours(state.own.node_id))
-
-    def handle_timeout(self) -> None:
-        """Forward the collected records, and request overdue ones from other nodes."""
-        now = self.state.now
-        self._forward()
-        for node_id in [node_id for node_id in self._asked if self.wants[node_id].deadline <= now]:
-            self._ask_another(node_id)
-        self._update_due()
-
-    def _ask_another(self, node_id: str) -> None:
-        del self._asked[node_id]
-        self.wants[node_id].attempt += 1
-        if node_id in self.expected and self.wants[node_id].attempt >= EXPECTED_ATTEMPTS:
-            self._abandon(node_id)
-        else:
-            self._queue[node_id] = None
-
-    def _update_due(self) -> None:
-        self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
-        if self._to_forward:
-            self.due = min(self.due, self._forward_at)
-
-    # -- messages ------------------------------------------------------------------------------------------------------
-
-    def on_request(self, sender: str, request: RecordRequest) -> None:
-        """Send the requested records that are here now, and those being fetched later. Report the others as missing."""
-        answer: list[tuple[str, bytes]] = []
-        for node_id, record_hash in request.requested:
-            want = self.wants.get(node_id)
-            found_hash, found = self.records.get(node_id, (b"", b""))
-            if found_hash == record_hash:
-                answer.append((node_id, found))
-            elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
-                want.waiting[sender] = None
-            else:
-                answer.append((node_id, b""))
-        self._send(sender, answer)
-
-    def _send(self, to: str, records: list[tuple[str, bytes]]) -> None:
-        answer: list[tuple[str, bytes]] = []
-        size = 0
-        for node_id, record in records:
-            answer.append((node_id, record))
-            size += len(record)
-            if size >= ANSWER_BYTES or len(answer) >= MAX_ASKED:
-                self.state.send(to, Records(tuple(answer)))
-                answer = []
-                size = 0
-        if answer:
-            self.state.send(to, Records(tuple(answer)))
-
-    @staticmethod
-    def may_wait(sender: str, want: MissingRecord) -> bool:
-        """Whether the sender may wait for a record that is being fetched: two nodes must not wait for each other."""
-        return sender != want.asked and len(want.waiting) < MAX_WAITING
-
-    def on_records(self, message: Records) -> None:
-        """Store the wanted records whose hash is the one that their node signed."""
-        for node_id, record in message.records:
-            want = self.wants.get(node_id)
-            if want is None:
-                continue
-            if self.is_sound(want.record_hash, record):
-                self._store_fetched(node_id, want, record)
-                for waiting in want.waiting:
-                    self._to_forward.setdefault(waiting, []).append((node_id, record))
-            elif node_id in self._asked and want.attempt < 2:
-                # Only the first two failures are retried at once. Later attempts wait for the growing timeout.
-                self._ask_another(node_id)
-        self._forward()
-        self._update_due()
-
-    def _forward(self) -> None:
-        """Forward fetched records to the members that wait for them.
-
-        In a wide view, a member that waits for further records gets a batch only once per ``FORWARD_INTERVAL_S``.
-        """
-        if not self._to_forward:
-            return
-        state = self.state
-        incomplete: set[str] = set()
-        if state.now >= self._forward_at or state.view.is_small_mesh:
-            self._forward_at = state.now + FORWARD_INTERVAL_S * state.settings.timeout_scale
-        else:
-            incomplete.update(*(self.wants[node_id].waiting for node_id in self._asked))
-        for member in [member for member in self._to_forward if member not in incomplete]:
-            self._send(member, self._to_forward.pop(member))
-
-    def is_sound(self, record_hash: bytes, record: bytes) -> bool:
-        """Whether the record has the hash that its node signed."""
-        return record_hash_of(record) == record_hash
-
-    def _store_fetched(self, node_id: str, want: MissingRecord, record: bytes) -> None:
-        del self.wants[node_id]
-        self._asked.pop(node_id, None)
-        self.records[node_id] = (want.record_hash, record)
-        member = self.state.member(node_id)
-        # The record of a joining node is reported later, when that node becomes a member.
-        if member is not None and node_id not in self.expected:
-            self.state.effects.append(NotifyRecord(member, record))
-
-
 # -- spreading views ---------------------------------------------------------------------------------------------------
 
 # A change of up to this many statements is pushed. A larger one is only announced, and sent on request.
@@ -906,7 +616,7 @@ class ViewExchange:
         # This holds the digest of the view that was requested last.
         self._pulled: int | None = None
 
-    def announce(self, body: ViewUpdate, before: View, source: str) -> None:
+    def announce(self, update: ViewUpdate, before: View, source: str) -> None:
         """Send the view just installed to the neighbours, including those of the last view.
 
         The node that made the view sends it to all its neighbours. Other nodes forward it along the rings: where all
@@ -918,10 +628,10 @@ class ViewExchange:
             audience = state.view.ring_neighbours(own_id) + before.ring_neighbours(own_id)
         else:
             audience = state.view.neighbours(own_id) + before.neighbours(own_id)
-        is_small = len(body.alive) + len(body.gone) <= MAX_PUSHED
+        is_small = len(update.alive) + len(update.gone) <= MAX_PUSHED
         digest = state.view.digest
         size = len(state.view)
-        for_members: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
+        for_members: ViewUpdate | ViewNotice = update if is_small else ViewNotice(digest, size)
         for_newcomers = Hello(state.own, digest, size)
         self._pulled = None
         for node_id in dict.fromkeys((*audience, *state.beside)):
@@ -959,11 +669,12 @@ class ViewExchange:
         state = self.state
         if sender not in state.view.members or state.age_of(digest) <= LAG_S:
             return
-        body = state.body_from(digest)
-        is_small = len(body.alive) + len(body.gone) <= MAX_CATCH_UP
-        state.send(sender, body if is_small else ViewNotice(state.view.digest, len(state.view)))
+        update = state.update_from(digest)
+        is_small = len(update.alive) + len(update.gone) <= MAX_CATCH_UP
+        state.send(sender, update if is_small else ViewNotice(state.view.digest, len(state.view)))
 
     def _pull(self, sender: str, digest: int) -> None:
+        """Request a view from the node that has it, unless another request was sent a moment ago."""
         state = self.state
         if state.contact_of(sender) is None:
             # The sender cannot be asked, so do not wait for its answer.
@@ -978,13 +689,15 @@ class ViewExchange:
             retry_s = PULL_RETRY_S / 4
         if self._pulled is not None and state.now - self._pulled_at < retry_s * state.settings.timeout_scale:
             return
+
         self._pulled = digest
         self._pulled_at = state.now
         is_member = sender in state.view.members
-        # A node that is alone has not put its latest statement into its view, and must still be recognised as alone.
+        # The receiver recognizes a lone node by a digest that equals the hash of that node's statement. Its own view
+        # may still have an older statement, so it sends the hash of its latest one instead.
         own_digest = state.own.token if is_alone and not is_member else state.view.digest
         state.send(sender, ViewRequest(own_digest, None if is_member else state.own))
 
     def answer(self, pull: ViewRequest) -> ViewUpdate | None:
         """The update that the sender of the request needs, if any."""
-        return None if pull.digest == self.state.view.digest else self.state.body_from(pull.digest)
+        return None if pull.digest == self.state.view.digest else self.state.update_from(pull.digest)

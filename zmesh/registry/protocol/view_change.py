@@ -7,6 +7,10 @@ sent with its decision. Asking the other observers and the accused node serves a
 
 A *view* is the list of members. A change is a signed *statement*: ``Alive`` (a node joins or changes), ``Left``, or an
 ``Accusation`` by one of the *observers* that watch a member. ``view.py`` explains small and wide views.
+
+The leaders differ from view to view. In a wide view, ``Alive`` statements go to the *registrars* first: three leaders
+that stay the same until a member joins or goes. An accusation names the *incarnation* (the run of the process) and the
+*life* (a counter of its returns) of the accused, and is void once either has changed.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from zmesh.registry.protocol.messages import (
     Proposal,
     Refutation,
     SuspectQuery,
-    ViewUpdate,
+    departure_notice,
     outlives,
     signed,
 )
@@ -75,7 +79,7 @@ BURST_SIZE: Final = 4
 # A small view collects joins and leaves only briefly, because a short-lived program has to wait for them.
 NEWCOMER_WAIT_S: Final = 0.01
 # At most this many ``Alive`` statements wait at a leader.
-MAX_LIST: Final = 16_384
+MAX_WAITING_STATEMENTS: Final = 16_384
 # After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
 COOLING: Final = Backoff(5.0, 80.0)
 MAX_COOLING: Final = 4096
@@ -159,17 +163,26 @@ class ViewLeader:
         """
         state = self.state
         self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_new(alive)}
-        self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
+        self.left = {node_id: left for node_id, left in self.left.items() if self._is_from_member(left)}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
         is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
         self.suspects = {
-            node_id: suspect for node_id, suspect in self.suspects.items() if is_leader and self._is_open(suspect)
+            node_id: suspect
+            for node_id, suspect in self.suspects.items()
+            if is_leader and self._is_still_in_view(suspect)
         }
-        is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
-        has_work = bool(self.suspects or self.left) or state.view.is_small_mesh
-        self._rank = self._asked_rank if is_registrar or (is_leader and has_work) else LAST_RANK
+        self._rank = self._asked_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
         self._first_at = state.now if self.alive or self.left else FOREVER
         self._schedule_decision()
+
+    def _is_responsible(self, *, is_leader: bool) -> bool:
+        """Whether the present view makes this node one of those that should decide about the waiting changes."""
+        view = self.state.view
+        if view.is_small_mesh:
+            return True
+        if self.alive and self.state.own.node_id in view.registrars():
+            return True
+        return is_leader and bool(self.suspects or self.left)
 
     def restart(self) -> None:
         """Forget accusations after this process did not run for a while: they may be outdated.
@@ -185,7 +198,7 @@ class ViewLeader:
             self._first_at = FOREVER
         self._schedule_decision()
 
-    def _is_open(self, suspect: Suspect) -> bool:
+    def _is_still_in_view(self, suspect: Suspect) -> bool:
         alive = suspect.alive
         return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
 
@@ -193,34 +206,39 @@ class ViewLeader:
         """Queue a valid new statement for the next view. If it claims a member's name, query that member first."""
         state = self.state
         known = self.alive.get(alive.node_id)
-        end = state.gone.get(alive.node_id)
-        if end is not None and not outlives(alive, end):
+        departure = state.gone.get(alive.node_id)
+        if departure is not None and not outlives(alive, departure):
             if sender != state.own.node_id:
                 # The sender does not know that the proposed node has gone, so send it the departure.
-                state.send(sender, ViewUpdate(base=0, digest=0, gone=(end,)))
+                state.send(sender, departure_notice(departure))
             return
         if not state.is_new(alive) or (known is not None and alive.order <= known.order):
             return
-        if len(self.alive) >= MAX_LIST or not state.verifies(alive):
+        if len(self.alive) >= MAX_WAITING_STATEMENTS or not state.verifies(alive):
             return
         if alive.node_id == state.own.node_id and alive.incarnation != state.own.incarnation:
             # The statement claims this node's own name, which is evidently in use.
             self._refuse(alive, state.own.incarnation)
             return
+
         member = state.member(alive.node_id)
-        is_conflict = member is not None and member.incarnation != alive.incarnation and alive.node_id not in self.left
-        if member is not None and is_conflict and alive.node_id not in self.conflicts:
-            self.conflicts[alive.node_id] = NameConflict(alive, state.now + state.settings.ask_wait_s)
-            state.send(
-                alive.node_id, SuspectQuery(alive.node_id, member.incarnation, member.life, AccusationReason.SILENT)
-            )
+        if member is not None and member.incarnation != alive.incarnation:
+            self._open_conflict(member, claimant=alive)
         self.alive[alive.node_id] = alive
         self._first_at = min(self._first_at, state.now)
         if member is None and known is None:
             self._last_join_at = state.now
 
+    def _open_conflict(self, member: Alive, claimant: Alive) -> None:
+        """Ask a member whether it still runs, because a newer process claims its name. Silence means a restart."""
+        state = self.state
+        name = member.node_id
+        if name not in self.left and name not in self.conflicts:
+            self.conflicts[name] = NameConflict(claimant, state.now + state.settings.ask_wait_s)
+            state.send(name, SuspectQuery(name, member.incarnation, member.life, AccusationReason.SILENT))
+
     def _resolve_conflict(self, conflict: NameConflict, incarnation: int) -> None:
-        """Process an answer from the member whose name is claimed."""
+        """Process an answer under a contested name. If it is from the old process, refuse the new one."""
         node_id = conflict.alive.node_id
         del self.conflicts[node_id]
         if incarnation < conflict.alive.incarnation:
@@ -234,19 +252,22 @@ class ViewLeader:
         self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
 
     def _take_left(self, left: Left) -> None:
-        member = self.state.member(left.node_id)
+        """Queue a member's leave for the next view, or cancel the join of a node that leaves before it is admitted."""
+        self._cancel_join(left)
+        if self._is_from_member(left) and left.node_id not in self.left and self.state.verifies(left):
+            self.left[left.node_id] = left
+            self._first_at = min(self._first_at, self.state.now)
+
+    def _cancel_join(self, left: Left) -> None:
         newcomer = self.alive.get(left.node_id)
         if newcomer is not None and newcomer.incarnation == left.incarnation and self.state.verifies(left, newcomer):
             del self.alive[left.node_id]
             self.conflicts.pop(left.node_id, None)
             # Remember the departure, because another leader may have admitted the newcomer, or be about to.
             self.state.record_unverified(left)
-        is_new = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
-        if is_new and self.state.verifies(left):
-            self.left[left.node_id] = left
-            self._first_at = min(self._first_at, self.state.now)
 
     def _take_accusation(self, accusation: Accusation) -> None:
+        """Add a valid accusation to the evidence. The first one against a member starts the questioning."""
         state = self.state
         node_id = accusation.node_id
         if node_id == state.own.node_id or not self.may_accuse(accusation):
@@ -271,6 +292,7 @@ class ViewLeader:
         return until <= state.now and state.is_observer(accusation.accuser, accusation.node_id)
 
     def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
+        """Ask the accused and its other observers whether it is alive. This node may be one of those observers."""
         state = self.state
         alive = suspect.alive
         ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.reason)
@@ -297,13 +319,15 @@ class ViewLeader:
         view = self.state.view
         are_many = len(self.alive) > BURST_SIZE
         # Leaves and joins are urgent in a small view. Changes of existing members are not.
-        is_urgent = view.is_small_mesh and (self.left or not self.alive.keys() <= view.members.keys())
+        has_newcomers = not self.alive.keys() <= view.members.keys()
+        is_urgent = view.is_small_mesh and (self.left or has_newcomers)
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
             due = max(due, self._last_join_at + settings.join_quiet_s)
         due = min(due, self._first_at + settings.batch_max_s)
         # If only name conflicts are waiting, nothing can be decided before the first of them expires.
-        if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
+        are_all_conflicts = len(self.alive) == len(self.conflicts) and not self.left
+        if self.conflicts and are_all_conflicts:
             due = max(due, min(conflict.until for conflict in self.conflicts.values()))
         return due
 
@@ -344,9 +368,11 @@ class ViewLeader:
         state = self.state
         decided = self._due_suspects()
         dropped: dict[str, Departure] = {
-            node_id: self._removal(suspect) for node_id, suspect in decided.items() if self._is_convicted(suspect)
+            node_id: self._removal(suspect)
+            for node_id, suspect in decided.items()
+            if self._has_enough_accusers(suspect)
         }
-        dropped.update({left.node_id: left for left in self.left.values() if self._is_member(left)})
+        dropped.update({left.node_id: left for left in self.left.values() if self._is_from_member(left)})
 
         # A claim to a member's name waits until that member has had time to answer.
         now = state.now
@@ -361,7 +387,7 @@ class ViewLeader:
             put.append(state.own)
 
         # Keep only what is still undecided.
-        self._cool_down(decided, dropped)
+        self._back_off_refuted_accusers(decided, dropped)
         self.alive = {node_id: alive for node_id, alive in self.alive.items() if node_id in waiting}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in waiting}
         self.left.clear()
@@ -385,7 +411,7 @@ class ViewLeader:
         return due
 
     def _has_changed_alone(self) -> bool:
-        """Whether this node has a later version than its view shows: it proposes none while it is alone."""
+        """Whether this node has changed its statement while alone. It proposes nothing then, so its view is stale."""
         state = self.state
         own = self.state.own
         is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
@@ -397,7 +423,7 @@ class ViewLeader:
         majority = math.ceil(answered * self.state.settings.agreement)
         return max(self.state.quorum(suspect.alive.node_id), majority)
 
-    def _is_convicted(self, suspect: Suspect) -> bool:
+    def _has_enough_accusers(self, suspect: Suspect) -> bool:
         if suspect.is_lossy:
             lossy = suspect.count(AccusationReason.LOSSY)
             # In a small view, such accusations are left from a wide one, and a single accuser would be enough.
@@ -410,11 +436,11 @@ class ViewLeader:
         alive = suspect.alive
         return Removal(alive.node_id, alive.incarnation, alive.life, tuple(suspect.accusations.values()))
 
-    def _is_member(self, left: Left) -> bool:
+    def _is_from_member(self, left: Left) -> bool:
         member = self.state.member(left.node_id)
         return member is not None and member.incarnation == left.incarnation
 
-    def _cool_down(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
+    def _back_off_refuted_accusers(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
         """Temporarily ignore refuted accusers that had no quorum, so that they cannot overload the leaders."""
         now = self.state.now
         for node_id, suspect in decided.items():
@@ -506,10 +532,10 @@ class Proposals:
                     self.welcome(entry.statement.node_id)
             else:
                 entry.attempt = 0
-                if not self._is_registered(entry):
+                if not self._do_registrars_have(entry):
                     self._send(entry)
 
-    def _is_registered(self, entry: _OpenProposal) -> bool:
+    def _do_registrars_have(self, entry: _OpenProposal) -> bool:
         """Whether the registrars of the present view have the statement already."""
         view = self.state.view
         return isinstance(entry.statement, Alive) and not view.is_small_mesh and entry.asked == view.registrars()
@@ -550,9 +576,10 @@ class Proposals:
 
     def _send(self, entry: _OpenProposal) -> None:
         entry.asked = tuple(self._leaders(entry))
+        # In a small view, all receivers of an accusation get rank 0, so that none waits for another's decision.
+        everyone_decides = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
         for rank, leader in enumerate(entry.asked):
-            decides_alone = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
-            self._outgoing.setdefault((leader, 0 if decides_alone else rank), []).append(entry.statement)
+            self._outgoing.setdefault((leader, 0 if everyone_decides else rank), []).append(entry.statement)
         entry.retry_at = self.state.now + self._retry_after_s(entry.statement)
         self.due = min(self.due, entry.retry_at)
 
@@ -567,12 +594,14 @@ class Proposals:
         if view.is_small_mesh and isinstance(statement, Accusation):
             return [name for name in view.members if name != statement.node_id and name not in self.state.clients]
         if isinstance(statement, Alive) and not view.is_small_mesh:
+            # The first attempt goes to the registrars, and later ones to the ordinary leaders.
             leaders = view.leaders(entry.attempt - 1) if entry.attempt else view.registrars()
         else:
             leaders = self.state.leaders(entry.attempt)
         return [name for name in leaders if ("accusation", name) not in self._open]
 
     def _retry_after_s(self, statement: Statement) -> float:
+        """Return how long to wait before trying other leaders: the time that a leader may take, plus a margin."""
         settings = self.state.settings
         if isinstance(statement, Accusation):
             hold_s = settings.hold_s if statement.reason is not AccusationReason.LOSSY else 2 * settings.lossy_hold_s
@@ -581,6 +610,7 @@ class Proposals:
         return hold_s + settings.proposal_retry_s
 
     def _is_done(self, statement: Statement) -> bool:
+        """Whether a proposal can be dropped, because the view reflects it or has made it void."""
         state = self.state
         if isinstance(statement, Alive):
             return not state.is_new(statement)

@@ -7,7 +7,10 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
 - An *amendment* is a ruling that carries another kind of decision, such as new roles or a withdrawn invitation.
 - A *delegate* is a machine that the root CA has made a CA too. ``Authority.share`` holds its delegation, and is None on
   the root CA.
-- A *holder* is the hash of a machine's public keys, which identifies the machine.
+- A ruling's *subject* identifies the machine's keys, either by their hash (the *holder*) or by the shorter
+  *fingerprint* that users see. ``KeyNames`` holds both.
+- A *release* is an amendment that cancels the certificates for a name, so that another machine can have that name.
+- An *order* (``PolicyOrder``) is a policy's text with a number. Nodes enforce the order with the highest number.
 - A policy's number is ``term * TERM_SIZE + position``. The *position* orders the policies within a *term*. The root CA
   begins a new term when it ends a delegation, so that the former delegate's policies become void.
 """
@@ -20,7 +23,7 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
@@ -170,9 +173,9 @@ class Administration:
     def _is_this_machine(self, machine: str) -> bool:
         return any(name.partition("/")[0] == machine for name in self._own_names)
 
-    def _standing_of(self, keys: bytes) -> Standing:
+    def _standing_of(self, subject: bytes) -> Standing:
         """Return whether keys are revoked, a plain member's or a CA's. Without a ruling, they are a plain member's."""
-        ruling = self._rulings.ruling_on(_key_names(keys))
+        ruling = self._rulings.ruling_on(_key_names(subject))
         return Standing.MEMBER if ruling is None else ruling.standing
 
     # -- revoking nodes ------------------------------------------------------------------------------------------------
@@ -184,30 +187,30 @@ class Administration:
         withdrawn, because whoever has it could join with them again under new keys.
         """
         members = self._verified_members(certificates)
-        name, keys = self._find_machine(who, members, now_ms)
+        name, subject = self._find_machine(who, members, now_ms)
         if self._is_this_machine(name.partition("/")[0]):
             raise UsageError(
                 f"{name} is this machine, and cannot revoke itself: run the command on another CA machine (see `zmesh "
                 "authority list`)"
             )
-        standing = self._standing_of(keys)
+        standing = self._standing_of(subject)
         if standing is Standing.REVOKED:
             # The name may also belong to another machine, which was reinstated. If so, revoke that one.
             reinstated = self._find_reinstatement(name)
             if reinstated is None:
                 raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
-            keys = reinstated.subject
+            subject = reinstated.subject
         elif standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
 
         # If the machine was a delegate, void its policies, but keep its other decisions in force.
-        names = _key_names(keys)
-        policy = self._void_policies(names, now_ms) if self._may_have_signed(names) else None
-        confirmed = self._reissue_rulings_of(names)
-        ruling = self._issue_ruling(keys, Standing.REVOKED, name, now_ms)
-        outcome = Outcome((ruling, *confirmed), self._members_certified_only_by(names, members), policy=policy)
+        signer = _key_names(subject)
+        policy = self._void_policies(signer, now_ms) if self._may_have_live_policies(signer) else None
+        reissued = self._reissue_rulings_of(signer)
+        ruling = self._issue_ruling(subject, Standing.REVOKED, name, now_ms)
+        outcome = Outcome((ruling, *reissued), self._members_certified_only_by(signer, members), policy=policy)
         try:
-            return self._withdraw_known_to(keys, outcome, now_ms)
+            return self._withdraw_invitations_known_to(subject, outcome, now_ms)
         except KeystoreError as error:
             warning = f"the machine's invitations could not be checked, so review 'zmesh invite --list': {error}"
             return replace(outcome, warnings=(warning,))
@@ -230,6 +233,7 @@ class Administration:
         return Outcome((self._issue_ruling(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
 
     def _find_reinstatement(self, name: str) -> Ruling | None:
+        """Return a ruling in force that makes a machine of this name a plain member, if there is one."""
         members = (ruling for ruling in self._rulings.in_force() if ruling.standing is Standing.MEMBER)
         return next((ruling for ruling in members if name and ruling.name == name), None)
 
@@ -254,7 +258,7 @@ class Administration:
             raise UsageError(
                 f"{name} is this machine, and a machine cannot forget itself: run the command on another CA machine"
             )
-        if name in [delegation.name for delegation in holders(self._rulings)]:
+        if name in [delegation.name for delegation in ca_rulings(self._rulings)]:
             raise UsageError(f"{name} is a CA machine: run `zmesh authority take {name}` first, or revoke it")
         entries = [entry for entry in self._records(now_ms).machines if entry.name == name]
         if entries and all(is_revoked(entry, self._rulings) for entry in entries):
@@ -349,10 +353,13 @@ class Administration:
         withdrawn = tuple(replace(invitation, is_withdrawn=True, is_open=False) for invitation in invitations)
         return replace(outcome, rulings=(*outcome.rulings, *rulings), withdrawn=withdrawn)
 
-    def _withdraw_known_to(self, keys: bytes, outcome: Outcome, now_ms: int) -> Outcome:
-        """Withdraw the invitations that a machine has used, or may have used, unless they admit nobody anyway."""
+    def _withdraw_invitations_known_to(self, subject: bytes, outcome: Outcome, now_ms: int) -> Outcome:
+        """Withdraw the open invitations that a machine has used, and add them to ``outcome``.
+
+        If it is unknown how the machine has joined, withdraw every invitation whose list of users is incomplete.
+        """
         records = self._records(now_ms)
-        entries = [entry for entry in records.machines if keys in astuple(names_of(entry, self._rulings))]
+        entries = [entry for entry in records.machines if _is_same(names_of(entry, self._rulings), _key_names(subject))]
         used = {label for entry in entries for label in entry.invitations}
         known = []
         for invitation in self._invitations(records, now_ms):
@@ -363,7 +370,9 @@ class Administration:
             if invitation.id in used or may_have_used:
                 known.append(invitation)
 
-        other_cas = [delegation.name for delegation in holders(self._rulings) if delegation.name not in self._own_names]
+        other_cas = [
+            delegation.name for delegation in ca_rulings(self._rulings) if delegation.name not in self._own_names
+        ]
         if other_cas and not used:
             warning = (
                 f"the invitation that the revoked machine joined with is not known here. If {' or '.join(other_cas)} "
@@ -390,29 +399,37 @@ class Administration:
     def set_roles(self, who: str, roles: Sequence[str], certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Replace the roles of a machine, by its name or fingerprint, whatever certificate it shows from now on."""
         check_roles(roles)
-        name, keys = self._find_machine(who, self._verified_members(certificates), now_ms)
+        name, subject = self._find_machine(who, self._verified_members(certificates), now_ms)
         # Roles are stored by the key hash, so a machine that is known only by its fingerprint cannot get any.
-        if not name or len(keys) == FINGERPRINT_BYTES:
+        if not name or len(subject) == FINGERPRINT_BYTES:
             raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
-        standing = self._standing_of(keys)
+        standing = self._standing_of(subject)
         if standing is Standing.REVOKED:
             raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
         if standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
         records = self._records(now_ms)
-        used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
-        warnings = [
+        warnings = self._warnings_about_rejoining(name, subject, roles, records, now_ms)
+
+        # An ephemeral machine is recognized by a mark among its roles. A CA of an earlier version copies these roles
+        # into the next certificate, so they must include that mark.
+        is_marked = any(entry.holder == subject and is_ephemeral(entry.certificate) for entry in records.machines)
+        stored = with_mark(roles) if is_marked else tuple(roles)
+        ruling = self._issue_amendment(Amendment(AmendmentKind.ROLES, subject, stored), f"{name}/roles", now_ms)
+        return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
+
+    def _warnings_about_rejoining(
+        self, name: str, subject: bytes, roles: Sequence[str], records: InventoryRecords, now_ms: int
+    ) -> list[str]:
+        """Warn of each open invitation with which the machine could join again, and so get other roles."""
+        used = {label for entry in records.machines if entry.holder == subject for label in entry.invitations}
+        return [
             f"{name} still has the invitation {invitation.id}, so it can rejoin with new keys and get "
             f"{' and '.join(invitation.roles) or 'no role'}: prevent that with "
             f"'zmesh invite --withdraw {invitation.id}'"
             for invitation in self._invitations(records, now_ms)
             if invitation.is_open and invitation.id in used and set(invitation.roles) != set(roles)
         ]
-        # An issuer of an earlier version copies these roles into the next certificate, which must keep the mark.
-        is_marked = any(entry.holder == keys and is_ephemeral(entry.certificate) for entry in records.machines)
-        stored = with_mark(roles) if is_marked else tuple(roles)
-        ruling = self._issue_amendment(Amendment(AmendmentKind.ROLES, keys, stored), f"{name}/roles", now_ms)
-        return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
     def _issue_amendment(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
         """Sign an amendment, and store it as a ruling.
@@ -430,6 +447,28 @@ class Administration:
         if self._is_delegate:
             raise UsageError(ROOT_CA_ONLY)
         members = self._verified_members(certificates)
+        member = self._eligible_delegate(name, members)
+        verified = member.verified
+        roles = self._rulings.role_changes().given.get(member.machine.holder)
+        certificate = self._authority.give_share(
+            name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
+        )
+        protected = self._protect_from_delegates(members, now_ms)
+        if roles is not None:
+            # Sign the roles again, because only the root CA may set the roles of a CA machine.
+            protected.append(
+                self._issue_amendment(
+                    Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms
+                )
+            )
+        # An earlier version may have ended this machine's last delegation, without voiding its policies.
+        is_former = not self._rulings.is_authority(member.machine) and self._may_have_live_policies(member.machine)
+        policy = self._void_policies(member.machine, now_ms) if is_former else None
+        ruling = self._issue_ruling(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
+        return Outcome((ruling, *protected), policy=policy)
+
+    def _eligible_delegate(self, name: str, members: Mapping[str, _Member]) -> _Member:
+        """Return the member with this name. Raises ``UsageError`` unless it is another, permanent machine."""
         member = members.get(name)
         if member is None:
             raise UnknownNode(f"there is no node named {name!r} ({_list_names(members)})")
@@ -439,28 +478,11 @@ class Administration:
             )
         if name in self._own_names:
             raise UsageError(f"{name} is this machine, which has the root CA key and needs no delegation")
-        verified = member.verified
-        if EPHEMERAL_MARK in verified.roles:
+        if EPHEMERAL_MARK in member.verified.roles:
             raise UsageError(f"{name} is an ephemeral machine: delegate the CA to a permanent machine")
-        roles = self._rulings.role_changes().given.get(member.machine.holder)
-        certificate = self._authority.give_share(
-            name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
-        )
-        protected = self._protect_own(members, now_ms)
-        if roles is not None:
-            # Sign the roles again, because only the root CA may set the roles of a CA machine.
-            protected.append(
-                self._issue_amendment(
-                    Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms
-                )
-            )
-        # An earlier version may have ended this machine's last delegation, without voiding its policies.
-        is_former = not self._rulings.is_authority(member.machine) and self._may_have_signed(member.machine)
-        policy = self._void_policies(member.machine, now_ms) if is_former else None
-        ruling = self._issue_ruling(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
-        return Outcome((ruling, *protected), policy=policy)
+        return member
 
-    def _protect_own(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
+    def _protect_from_delegates(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
         """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
         own = [members[name] for name in self._own_names if name in members and "/" not in name]
         return [
@@ -475,16 +497,18 @@ class Administration:
             raise UsageError(ROOT_CA_ONLY)
         if name in self._own_names:
             raise UsageError(f"{name} is this machine, which has the root CA key: it cannot be removed as a CA")
-        found = next((delegation for delegation in holders(self._rulings) if delegation.name == name), None)
+        found = next((delegation for delegation in ca_rulings(self._rulings) if delegation.name == name), None)
         if found is None:
-            present = ", ".join(delegation.name for delegation in holders(self._rulings)) or "only this machine"
+            present = ", ".join(delegation.name for delegation in ca_rulings(self._rulings)) or "only this machine"
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._verified_members(certificates)
-        names = _key_names(found.subject)
-        policy = self._void_policies(names, now_ms)
-        confirmed = self._reissue_rulings_of(names)
+        signer = _key_names(found.subject)
+        policy = self._void_policies(signer, now_ms)
+        reissued = self._reissue_rulings_of(signer)
         ruling = self._issue_ruling(found.subject, Standing.MEMBER, name, now_ms)
-        return Outcome((ruling, *confirmed), self._members_certified_only_by(names, members), policy=policy)
+        return Outcome((ruling, *reissued), self._members_certified_only_by(signer, members), policy=policy)
+
+    # -- cleaning up after a delegation --------------------------------------------------------------------------------
 
     def _reissue_rulings_of(self, signer: KeyNames) -> list[Ruling]:
         """Sign a delegate's rulings again with the root CA key, so that they stay valid when its delegation ends."""
@@ -500,7 +524,7 @@ class Administration:
             if signed.ruling in in_force and self._is_allowed_for_delegate(signed.ruling)
         ]
 
-    def _may_have_signed(self, keys: KeyNames) -> bool:
+    def _may_have_live_policies(self, keys: KeyNames) -> bool:
         """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
         if self._is_delegate:
             return False
@@ -510,7 +534,10 @@ class Administration:
         ruling = self._rulings.ruling_on(keys)
         if ruling is None:
             return False
-        return ruling.standing is Standing.AUTHORITY or not term_starts(self._rulings.book(), keys)
+        if ruling.standing is Standing.AUTHORITY:
+            return True
+        # The ruling may have ended a delegation. Its policies are void only if a new term was begun for that reason.
+        return not term_starts(self._rulings.book(), keys)
 
     def _void_policies(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
         """Begin a new term, which voids a delegate's policies, and sign the current policy again with the root CA key.
@@ -518,21 +545,34 @@ class Administration:
         Returns the enforced policy as it was signed before, or None if there is none to carry over.
         """
         current = self._rulings.policy
-        number = current.order.number if current is not None else 0
-        term = current_term(self._rulings.book())
-        if number < MAX_DELEGATE_NUMBER:
-            term = max(term, term_of(number))
-        start = (term + 1) * TERM_SIZE + position_of(number)
-        self._begin_term(start, delegate.holder, now_ms)
-        if current is None or number == MAX_NUMBER:
+        current_number = current.order.number if current is not None else 0
+        term_start = self._start_of_next_term(current_number)
+        self._begin_term(term_start, delegate.holder, now_ms)
+        if current is None or current_number == MAX_NUMBER:
             return None
+
         # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
         # would outrank, and so lift, restrictions that this machine has not heard of.
         enforced, _ = texts_of(current.order)
-        number = max(start, number + 1) if enforced else number + 1
-        self._sign_policy(replace(current.order, number=number, by=self._name, at_ms=now_ms))
-        by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
-        return replace(current.order, text=enforced, by=by) if enforced else None
+        new_number = current_number + 1
+        if enforced:
+            new_number = max(term_start, new_number)
+        self._sign_policy(replace(current.order, number=new_number, by=self._name, at_ms=now_ms))
+
+        signed_by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
+        return replace(current.order, text=enforced, by=signed_by) if enforced else None
+
+    def _start_of_next_term(self, policy_number: int) -> int:
+        """Return the number at which the next term begins, given the number of the current policy.
+
+        The position is kept: after a policy at position 700 of term 2, term 3 begins at position 700. This records
+        which policies the root CA knew when it began the term.
+        """
+        term = current_term(self._rulings.book())
+        # A number at the very top of the range is ignored, because delegates could not sign in the term after it.
+        if policy_number < MAX_DELEGATE_NUMBER:
+            term = max(term, term_of(policy_number))
+        return (term + 1) * TERM_SIZE + position_of(policy_number)
 
     def _begin_term(self, start: int, delegate: bytes, now_ms: int) -> None:
         """Sign the ruling that begins a term at the policy number ``start``.
@@ -552,13 +592,13 @@ class Administration:
             return False
         return self._standing_of(amendment.about) is not Standing.AUTHORITY
 
-    def _members_certified_only_by(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
+    def _members_certified_only_by(self, signer: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
         """The members whose only certificate depends on this delegated CA."""
         certified = self._authority.certified()
         admitted = [
             (name, member)
             for name, member in members.items()
-            if member.chain.is_by_delegation and _is_same(member.chain.public_keys[-1], names) and "/" not in name
+            if member.chain.is_by_delegation and _is_same(member.chain.public_keys[-1], signer) and "/" not in name
         ]
         return tuple(
             name
@@ -575,21 +615,11 @@ class Administration:
         what the new one would decide differently. An empty text then ends the dry run. ``present`` has the names of the
         nodes that are up.
         """
-        if isinstance(text, str):
-            # Keep invalid characters, so that the parser reports them.
-            text = text.encode(errors="surrogatepass")
-        if not isinstance(text, bytes | bytearray):
-            raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
-        # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
-        text, _ = split_text(text)
-        if text:
-            self._check_nodes(read_policy(text), present, now_ms)
-            text = comment_out_new_rules(text)
-
+        text = self._text_to_sign(text, present, now_ms)
         current = self._rulings.policy
         book = self._rulings.book()
-        # A dry run increases the number by only 1. It repeats the enforced policy, and must not bring that back if
-        # another machine has replaced it.
+        # A real change gets a number that is based on the time. A dry run gets only the next number: its order repeats
+        # the enforced policy, and must not outrank a replacement that another CA has signed meanwhile.
         number = current.order.number + 1 if current is not None else 1
         if not is_observed:
             number = self._allocate_policy_number(number, book, now_ms)
@@ -601,6 +631,20 @@ class Administration:
                 is_observed = False
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), self._name, now_ms)
         return self._sign_policy(order)
+
+    def _text_to_sign(self, text: bytes | str, present: Collection[str], now_ms: int) -> bytes:
+        """Validate a user's policy, and convert it to a form that nodes of all versions can parse."""
+        if isinstance(text, str):
+            # Keep invalid characters, so that the parser reports them.
+            text = text.encode(errors="surrogatepass")
+        if not isinstance(text, bytes | bytearray):
+            raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
+        # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
+        text, _ = split_text(text)
+        if text:
+            self._check_nodes(read_policy(text), present, now_ms)
+            text = comment_out_new_rules(text)
+        return text
 
     def _allocate_policy_number(self, number: int, book: RulingBook, now_ms: int) -> int:
         """Return the number for a new policy. ``number`` is the one that follows the current policy's.
@@ -637,7 +681,8 @@ class Administration:
         if current is None:
             return None
         share = self._authority.share
-        _, signer = signer_of(share.certificate if share is not None else b"", *self._rulings.mesh)
+        own_certificate = share.certificate if share is not None else b""
+        _, signer = signer_of(own_certificate, *self._rulings.mesh)
         book = self._rulings.book()
         past = self._rulings.past_policies()
         own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
@@ -693,14 +738,14 @@ class Administration:
     # -- rulings -------------------------------------------------------------------------------------------------------
 
     def _issue_ruling(
-        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
+        self, subject: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
     ) -> Ruling:
         """Sign and store a ruling about these keys. A ``number`` of 0 selects the next free number."""
         return self._sign(
             Ruling(
                 mesh_id=self._authority.mesh_id,
-                subject=keys,
-                number=number or self._rulings.next_number(keys),
+                subject=subject,
+                number=number or self._rulings.next_number(subject),
                 standing=standing,
                 name=name,
                 by=self._name,
@@ -738,7 +783,7 @@ class Administration:
         return found
 
     def _find_machine(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
-        """The name and keys of the machine with this name or fingerprint."""
+        """Look a machine up by its name or fingerprint. Returns its name, and the subject for a ruling about it."""
         certified = self._authority.certified()
         digest = parse_fingerprint(who)
         if who not in members and who not in certified and digest is not None:
@@ -791,8 +836,8 @@ def revocations(rulings: Rulings) -> list[Ruling]:
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.REVOKED]
 
 
-def holders(rulings: Rulings) -> list[Ruling]:
-    """The rulings by which nodes hold the authority, beside the root CA key."""
+def ca_rulings(rulings: Rulings) -> list[Ruling]:
+    """Return the rulings in force that declare a machine to be a CA."""
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.AUTHORITY]
 
 
@@ -806,9 +851,9 @@ def _raise_violation(violation: ProtocolViolation) -> None:
     raise violation
 
 
-def _key_names(keys: bytes) -> KeyNames:
+def _key_names(subject: bytes) -> KeyNames:
     """Wrap a ruling's subject, which may be either the holder hash or the fingerprint of a node's keys."""
-    return KeyNames(keys, keys)
+    return KeyNames(subject, subject)
 
 
 def _is_same(one: KeyNames, other: KeyNames) -> bool:

@@ -8,6 +8,9 @@ only counts the requests that it would decide differently.
 
 ``rules.py`` explains acts, targets and parties. An agent's *record* is its entry in the registry, with its
 capabilities. The record may arrive after the agent's first message, so some decisions have to wait.
+
+A policy can also require that data is *sealed* (encrypted end to end), and that a node is *suspended*, and so allows
+nothing, while it cannot write its audit log.
 """
 
 from __future__ import annotations
@@ -137,10 +140,22 @@ class PolicyStatus(Struct, frozen=True):
 class AccessControl:
     """Decides what other nodes and agents may do on this node. Used on the event loop's thread.
 
-    The ``may_`` methods decide about a request, and return None while the answer is not known yet, for example before
-    the sender's record has arrived. The ``check_`` methods raise ``Refused`` for a caller on this node, so that it need
-    not wait for the receiver's refusal. The ``explain_`` methods produce the error messages. The path of a message only
-    looks its sender up in ``admitted``, a cache that is cleared whenever the policy or the mesh changes.
+    The receiver of a request enforces the policy. The sender checks it too, but only so that its user gets an error at
+    once. The main methods differ in whom they judge, and in whether they count a refusal for the operator:
+
+        method                       judges            if forbidden        counts
+        may, may_send, may_publish   a sender          returns False       yes
+        may_here                     this node         returns False       yes
+        check                        this node         raises ``Refused``  yes
+        allows                       this node         returns False       no
+        check_roles                  a set of roles    raises ``Refused``  yes
+        allows_roles                 a set of roles    returns False       no
+
+    The methods of the first row return None while they cannot decide yet, for example before the sender's record has
+    arrived. The ``explain_`` methods produce the error messages.
+
+    Most messages need no call at all: their sender is found in ``admitted``, a cache that is cleared whenever the
+    policy or the mesh changes.
     """
 
     def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
@@ -187,13 +202,15 @@ class AccessControl:
 
         # These acts were allowed before the agent's record had arrived. The observed policy judges them once it has.
         # The keys are the node, the agent and the act.
-        self._unevaluated: dict[tuple[str, int | None, str], Callable[[], object]] = {}
+        self._deferred_observations: dict[tuple[str, int | None, str], Callable[[], object]] = {}
         # While a new policy is being parsed, only these nodes get decisions.
         self._known_while_parsing: Container[str] | None = None
         # This counts messages by their node, and by the agent that they falsely named as their sender.
         self.impostors: Counter[tuple[str, int]] = Counter()
-        self._has_audit = True
+        self._is_audit_writable = True
         self._was_suspended = False
+
+    # -- changes of the policy, the mesh and the audit log -------------------------------------------------------------
 
     def install(self, policy: Policy | None, *, beside: Policy | None = None) -> None:
         """Use this policy from now on, and observe the one ``beside`` it. None allows everything."""
@@ -205,7 +222,7 @@ class AccessControl:
         self._known_while_parsing = None
         self._refusals.clear()
         self.logged_elsewhere.clear()
-        self._unevaluated.clear()
+        self._deferred_observations.clear()
         self.rights_changed()
 
     @property
@@ -229,7 +246,7 @@ class AccessControl:
             self.rights_changed()
 
     def must_wait(self, node_id: str) -> bool:
-        """Whether nothing is decided about a node until a new policy has been read."""
+        """Whether decisions about a node are postponed until a new policy has been parsed (see ``await_policy``)."""
         return (
             self._known_while_parsing is not None and node_id != self._own and node_id not in self._known_while_parsing
         )
@@ -238,6 +255,7 @@ class AccessControl:
         """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
         self.mesh_changed()
         self._notify_suspension()
+        self._observe_suspension()
         for call in list(self.on_policy):
             call()
 
@@ -246,32 +264,37 @@ class AccessControl:
         self.admitted.clear()
         self._publishers.clear()
         self._actors.clear()
-        for node_id, agent_id, what in list(self._unevaluated):
+        for node_id, agent_id, what in list(self._deferred_observations):
             if self._has_records_of(node_id, agent_id):
-                evaluate = self._unevaluated.pop((node_id, agent_id, what))
+                evaluate = self._deferred_observations.pop((node_id, agent_id, what))
                 evaluate()
 
     def set_audit_state(self, *, is_written: bool) -> None:
         """Record whether the audit log can be written now."""
-        self._has_audit = is_written
+        self._is_audit_writable = is_written
         self.mesh_changed()
         if self._was_suspended and is_written:
             self.rights_changed()  # subscriptions were refused meanwhile
         self._notify_suspension()
+        self._observe_suspension()
 
     @property
     def is_suspended(self) -> bool:
         """Whether nothing is allowed now, because the policy requires an audit log, and it cannot be written."""
-        return not self._has_audit and self.enforced is not None and self.enforced.needs_audit
+        return not self._is_audit_writable and self.enforced is not None and self.enforced.needs_audit
 
     def _notify_suspension(self) -> None:
+        """Run the ``on_suspension`` callbacks if ``is_suspended`` has changed."""
         if self.is_suspended != self._was_suspended:
             self._was_suspended = self.is_suspended
             for call in self.on_suspension:
                 call()
+
+    def _observe_suspension(self) -> None:
+        """Count a refusal if the observed policy would suspend this node, but the enforced one does not."""
         observed_needs_audit = self.observed is not None and self.observed.needs_audit
-        if observed_needs_audit and not self._has_audit and not self.is_suspended:
-            self._count(self._own, "work without an audit log", 1, is_allowed=True, would_be=False)
+        if observed_needs_audit and not self._is_audit_writable and not self.is_suspended:
+            self._count(self._own, "work without an audit log", 1, is_allowed=True, observed_allows=False)
 
     def count_impostor(self, node_id: str, agent_id: int) -> None:
         """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
@@ -294,7 +317,7 @@ class AccessControl:
             if self._belongs_to_other_node(node_id, from_agent):
                 return None
             if self.policy is not None:
-                rule = partial(self._lets_send, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
+                rule = partial(self._policy_allows_message, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
                 verdict = self._decide(node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count)
                 if not verdict:
                     return verdict
@@ -348,7 +371,7 @@ class AccessControl:
             return policy.find(sender, Act.PUBLISH, group) is not None
         return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
 
-    def _lets_send(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
+    def _policy_allows_message(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
         sender = self._actor(policy, node_id, from_agent)
         receiver = self._actor(policy, self._own, to_agent)
         return policy.find_for_message(sender, receiver) is not None
@@ -360,7 +383,11 @@ class AccessControl:
         return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
 
     def _belongs_to_other_node(self, node_id: str, agent_id: int) -> bool:
-        """Whether the registry lists the agent on a node other than ``node_id``."""
+        """Whether the registry lists the agent on a node other than ``node_id``.
+
+        The sender is then either an impostor, or the agent has moved and the registry lags behind. Callers therefore
+        postpone their decision.
+        """
         return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
 
     def _has_records_of(self, node_id: str, agent_id: int | None) -> bool:
@@ -369,9 +396,9 @@ class AccessControl:
         return is_known and (not agent_id or agent_id in self._directory.agents_of(node_id))
 
     def may_publish(self, node_id: str, group: str | None, agent_id: int) -> bool | None:
-        """Whether agents of this node may get what that agent publishes to a group, or broadcasts if that is None.
+        """Whether that agent may publish to a group, or broadcast if ``group`` is None.
 
-        Returns as ``may`` does.
+        Returns None while that cannot be decided yet, like ``may_send``.
         """
         key = node_id, group, agent_id
         if key in self._publishers:
@@ -404,7 +431,7 @@ class AccessControl:
         if self.policy is not None and group is not None and not self._evaluate_unsealed(self._own, group):
             raise Refused(explain_unsealed_message(group))
 
-    # -- everything else -----------------------------------------------------------------------------------------------
+    # -- any act, of another node or of this one -----------------------------------------------------------------------
 
     def may(self, node_id: str, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool | None:
         """Whether that agent may do this on this node. Without ``agent_id``, whether any agent of the node may.
@@ -414,8 +441,11 @@ class AccessControl:
         if self.is_suspended or self.must_wait(node_id):
             return None
         if node_id == self._own:
-            # A forbidden member of a queue group would take this node's messages from the allowed members.
-            return act is not Act.SUBSCRIBE or self.allows(act, target, agent_id)
+            # Local agents are trusted, except in queue groups: a forbidden member would take this node's messages away
+            # from the allowed members.
+            if act is Act.SUBSCRIBE:
+                return self.allows(act, target, agent_id)
+            return True
         if agent_id is not None and self._belongs_to_other_node(node_id, agent_id):
             return None
         if self.policy is None:
@@ -436,10 +466,6 @@ class AccessControl:
         if self.policy is not None and not self.may_here(act, target, agent_id):
             raise Refused(self.explain(self._own, act, target))
 
-    def explain(self, who: str, act: Act, target: str) -> str:
-        """Return the error text for a refused act, with the line of the policy that would allow it."""
-        return explain_refusal(who, act, target, self.enforced)
-
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
 
@@ -455,6 +481,45 @@ class AccessControl:
         policy = self.enforced
         return policy is None or policy.find(self._actor(policy, self._own, agent_id), act, target) is not None
 
+    def check_ask(self, capability: str, agent_id: int) -> None:
+        """Raise ``Refused`` if a local agent certainly may not send to the agents with a capability.
+
+        If the agent may send to some party, nothing is refused here, since the receiver may belong to that party.
+        """
+
+        def rule(policy: Policy) -> object:
+            actor = self._actor(policy, self._own, agent_id)
+            return policy.allows_some(actor, Act.SEND) or policy.find(actor, Act.ASK, capability)
+
+        if self.policy is not None and not self._evaluate(self._own, f"{Act.ASK} {capability}", rule):
+            raise Refused(self.explain(self._own, Act.ASK, capability))
+
+    def is_granted(self, node_id: str, act: Act, target: str = ANYTHING) -> bool:
+        """Whether a line of the policy lets some agent of the node do this. False without a policy."""
+        policy = self.policy
+        return policy is not None and policy.find(self._actor(policy, node_id, None), act, target) is not None
+
+    def may_some(self, node_id: str, act: Act) -> bool:
+        """Whether there is any target to which a node may do this."""
+        policy = self.enforced
+        is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
+        return is_allowed and not self.must_wait(node_id)
+
+    def may_offer(self, node_id: str, capability: str) -> bool:
+        """Whether the policy lets that node's agents offer a capability.
+
+        Skipping an agent during routing is not a refusal, so only a disagreement of the observed policy is counted.
+        """
+        if self.policy is None:
+            return True
+        actor = Actor(*self._name_and_roles(node_id))
+        is_allowed = self.enforced is None or self.enforced.find(actor, Act.OFFER, capability) is not None
+        if self.observed is not None and is_allowed != bool(self.observed.find(actor, Act.OFFER, capability)):
+            self._count(node_id, f"{Act.OFFER} {capability}", 1, is_allowed=is_allowed, observed_allows=not is_allowed)
+        return is_allowed
+
+    # -- shared state --------------------------------------------------------------------------------------------------
+
     def shows(self, key: str) -> bool:
         """Whether a listing or a watch may show a key to this node. Counts a refusal by the observed policy."""
         return self.allows(Act.READ, key) and (self.observed is None or self.may_here(Act.READ, key))
@@ -468,7 +533,7 @@ class AccessControl:
             raise Refused(explain_unsealed(key))
 
     def may_write_value(self, node_id: str, key: str, value: bytes | None) -> bool:
-        """Like ``may_hold``, and a refusal is counted for the writer."""
+        """Whether a node's value for a key is sealed, or need not be. Counts a refusal otherwise."""
         if value is not None and is_sealed(value):
             return True
         return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda policy: not policy.needs_seal(key))
@@ -478,22 +543,35 @@ class AccessControl:
         policy = self.enforced
         return policy is None or not policy.needs_seal(key) or (value is not None and is_sealed(value))
 
+    def may_replicate_state(self, node_id: str) -> bool:
+        """Whether a node may hold copies of all keys, and pass on others' writes: it may read and write everything."""
+        return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
+
+    def count_replica_refusal(self) -> None:
+        """Count a refusal if this node may store shared state for others, but the observed policy would forbid it."""
+        if self.may_replicate_state(self._own):
+            self._evaluate(
+                self._own, KEEP_STATE, lambda policy: policy.keeps_state(self._actor(policy, self._own, None))
+            )
+
+    # -- callers that have only roles, such as the tokens of a gateway -------------------------------------------------
+
     def allows_roles(self, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int] = ()) -> bool:
         """Whether the policy in force lets a caller with these roles do this. Nothing is counted.
 
         ``reached`` has the agents that a message may go to. It is also allowed if the caller may send to each of them.
         """
-        return self.enforced is None or self._lets_roles(self.enforced, roles, act, target, reached)
+        return self.enforced is None or self._policy_allows_roles(self.enforced, roles, act, target, reached)
 
     def check_roles(
         self, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int] = (), who: str = ""
     ) -> None:
         """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
-        rule = partial(self._lets_roles, roles=roles, act=act, target=target, reached=reached)
+        rule = partial(self._policy_allows_roles, roles=roles, act=act, target=target, reached=reached)
         if not self._evaluate(who or self._own, _describe_act(act, target), rule):
             raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
 
-    def _lets_roles(
+    def _policy_allows_roles(
         self, policy: Policy, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int]
     ) -> bool:
         actor = Actor("", roles)
@@ -502,6 +580,16 @@ class AccessControl:
         if is_nameable and policy.find(actor, act, target) is not None:
             return True
         return bool(reached) and all(self._may_reach(policy, actor, agent_id) for agent_id in reached)
+
+    def _may_reach(self, policy: Policy, sender: Actor, agent_id: int) -> bool:
+        node_id = self._directory.home_of(agent_id)
+        return node_id is not None and bool(policy.find_for_message(sender, self._actor(policy, node_id, agent_id)))
+
+    # -- error messages ------------------------------------------------------------------------------------------------
+
+    def explain(self, who: str, act: Act, target: str) -> str:
+        """Return the error text for a refused act, with the line of the policy that would allow it."""
+        return explain_refusal(who, act, target, self.enforced)
 
     def explain_message(self, node_id: str, from_agent: int, to_agent: int, group: str | None = None) -> str:
         """Why a message for an agent of this node is refused, which was published to ``group`` if there is one."""
@@ -535,44 +623,7 @@ class AccessControl:
             return self.explain(self._own, Act.OFFER, target)
         return self.explain(node_id, act, target)
 
-    def _may_reach(self, policy: Policy, sender: Actor, agent_id: int) -> bool:
-        node_id = self._directory.home_of(agent_id)
-        return node_id is not None and bool(policy.find_for_message(sender, self._actor(policy, node_id, agent_id)))
-
-    def check_ask(self, capability: str, agent_id: int) -> None:
-        """See ``check``, for a message to any agent with a capability.
-
-        If this node may send to some party, nothing is refused here, since the receiver may belong to that party.
-        """
-
-        def rule(policy: Policy) -> object:
-            actor = self._actor(policy, self._own, agent_id)
-            return policy.allows_some(actor, Act.SEND) or policy.find(actor, Act.ASK, capability)
-
-        if self.policy is not None and not self._evaluate(self._own, f"{Act.ASK} {capability}", rule):
-            raise Refused(self.explain(self._own, Act.ASK, capability))
-
-    def is_granted(self, node_id: str, act: Act, target: str = ANYTHING) -> bool:
-        """Whether a line of the policy lets some agent of the node do this. False without a policy."""
-        policy = self.policy
-        return policy is not None and policy.find(self._actor(policy, node_id, None), act, target) is not None
-
-    def may_some(self, node_id: str, act: Act) -> bool:
-        """Whether there is any target to which a node may do this."""
-        policy = self.enforced
-        is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
-        return is_allowed and not self.must_wait(node_id)
-
-    def may_replicate_state(self, node_id: str) -> bool:
-        """Whether a node may hold copies of all keys, and pass on others' writes: it may read and write everything."""
-        return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
-
-    def count_replica_refusal(self) -> None:
-        """Count a refusal if this node may store shared state for others, but the observed policy would forbid it."""
-        if self.may_replicate_state(self._own):
-            self._evaluate(
-                self._own, KEEP_STATE, lambda policy: policy.keeps_state(self._actor(policy, self._own, None))
-            )
+    # -- actors: the subjects of decisions -----------------------------------------------------------------------------
 
     def actor_of(self, node_id: str) -> Actor:
         """The node with all of its agents, as the subject of a decision."""
@@ -581,25 +632,13 @@ class AccessControl:
     def certified_actor(self, policy: Policy, node_id: str, certificate: bytes, *, is_former: bool = False) -> Actor:
         """Build an actor from a certificate alone, for a node that need not be running.
 
-        The node's agents are unknown, so the actor gets each capability that a party lists and the node may offer.
+        The node's agents are unknown, so the actor gets each capability that a party lists and the node may offer. With
+        ``is_former``, the certificate of an ephemeral machine counts even if it has expired.
         """
         capabilities = (name for party in policy.parties.values() for name in party.capabilities)
         roles_of = self.former_roles_of if is_former else self._roles_of
         roles = roles_of(node_id, certificate)
         return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
-
-    def may_offer(self, node_id: str, capability: str) -> bool:
-        """Whether the policy lets that node's agents offer a capability.
-
-        Skipping an agent during routing is not a refusal, so only a disagreement of the observed policy is counted.
-        """
-        if self.policy is None:
-            return True
-        actor = Actor(*self._name_and_roles(node_id))
-        is_allowed = self.enforced is None or self.enforced.find(actor, Act.OFFER, capability) is not None
-        if self.observed is not None and is_allowed != bool(self.observed.find(actor, Act.OFFER, capability)):
-            self._count(node_id, f"{Act.OFFER} {capability}", 1, is_allowed=is_allowed, would_be=not is_allowed)
-        return is_allowed
 
     def _rule(self, node_id: str, agent_id: int | None, act: Act, target: str) -> Rule:
         return lambda policy: policy.find(self._actor(policy, node_id, agent_id), act, target)
@@ -633,23 +672,24 @@ class AccessControl:
             return self._evaluate(node_id, what, rule, count)
         if self.enforced is not None and not rule(self.enforced):
             return None
-        if self.observed is not None and len(self._unevaluated) < MAX_REFUSALS:
-            self._unevaluated[node_id, agent_id, what] = partial(self._evaluate, node_id, what, rule, count)
+        if self.observed is not None and len(self._deferred_observations) < MAX_REFUSALS:
+            self._deferred_observations[node_id, agent_id, what] = partial(self._evaluate, node_id, what, rule, count)
         return True
 
     def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
         """Whether the enforced policy allows an act. Counts a refusal if either of the two policies forbids it."""
         is_allowed = self.enforced is None or bool(rule(self.enforced))
-        would_be = is_allowed if self.observed is None else bool(rule(self.observed))
-        if not (is_allowed and would_be):
-            self._count(who, what, count, is_allowed=is_allowed, would_be=would_be)
+        observed_allows = is_allowed if self.observed is None else bool(rule(self.observed))
+        if not (is_allowed and observed_allows):
+            self._count(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
         return is_allowed
 
-    def _count(self, who: str, what: str, count: int, *, is_allowed: bool, would_be: bool) -> None:
-        """Count a refusal. ``is_allowed`` is the enforced policy's decision, and ``would_be`` the observed one's."""
+    def _count(self, who: str, what: str, count: int, *, is_allowed: bool, observed_allows: bool) -> None:
+        """Count an act that the enforced policy (``is_allowed``), the observed policy, or both have refused."""
+        # Mark the refusal only if two policies disagree. Without an enforced policy, all refusals are observed ones.
         observed = ""
-        if self.enforced is not None and is_allowed != would_be:
-            observed = ALLOWS if would_be else REFUSES
+        if self.enforced is not None and is_allowed != observed_allows:
+            observed = ALLOWS if observed_allows else REFUSES
         self.count_refusal(who, what, count, observed=observed)
 
     def count_refusal(

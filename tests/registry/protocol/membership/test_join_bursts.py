@@ -24,7 +24,7 @@ from tests.registry.protocol.membership.test_records import NEW, Pair
 from tests.registry.protocol.membership.test_records import alive as stating
 from tests.registry.protocol.membership.test_records import told as told_records
 from zmesh.base.records import Alive, Left
-from zmesh.registry.protocol import view as records
+from zmesh.registry.protocol import record_store
 from zmesh.registry.protocol import view_change as leaders
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
@@ -42,7 +42,8 @@ from zmesh.registry.protocol.messages import (
     ViewUpdate,
     signed,
 )
-from zmesh.registry.protocol.view import MissingRecord, RecordStore, View, ViewStore, record_hash_of
+from zmesh.registry.protocol.record_store import MissingRecord, RecordStore, record_hash_of
+from zmesh.registry.protocol.view import View, ViewStore
 from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
 from zmesh.testing.environment.control_plane import SimulatedSigner
 
@@ -537,7 +538,7 @@ def test_a_leader_fetches_a_record_from_the_proposing_member_and_gives_up_if_nob
 
 
 def test_the_number_of_newcomers_records_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "MAX_EXPECTED", 3)
+    monkeypatch.setattr(record_store, "MAX_EXPECTED", 3)
     pair = Pair(20)
     for number in range(6):
         pair.take(f"joiner-{number}", Hello(stating(f"joiner-{number}", NEW), 0, 0))

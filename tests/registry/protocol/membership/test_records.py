@@ -26,7 +26,7 @@ from zmesh.registry.protocol.messages import (
     ViewUpdate,
     signed,
 )
-from zmesh.registry.protocol.view import MAX_ASKED, MAX_WAITING, RecordStore, record_hash_of
+from zmesh.registry.protocol.record_store import MAX_ASKED, MAX_WAITING, RecordStore, record_hash_of
 from zmesh.testing.conditions import LAN, Conditions
 from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
