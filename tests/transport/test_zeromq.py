@@ -37,7 +37,7 @@ from zmesh.transport.zeromq import (
     SubSocket,
     client_socket,
     cut_connection,
-    own_connection,
+    duplicate_connection,
     peer_address,
     shut_down,
 )
@@ -45,7 +45,7 @@ from zmesh.transport.zeromq import (
 
 def test_a_connection_is_duplicated_and_names_its_peer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        connection = own_connection(client.fileno())
+        connection = duplicate_connection(client.fileno())
         assert connection is not None
         with connection:
             assert connection.fileno() != client.fileno()
@@ -88,7 +88,7 @@ def test_a_number_that_is_no_connection_any_more_leaves_nothing_open(number: str
     try:
         looked_at = 1 << 20 if number == "nobody's" else descriptor
         before = os.listdir("/proc/self/fd")
-        assert own_connection(looked_at) is None
+        assert duplicate_connection(looked_at) is None
         assert peer_address(looked_at, 7650) == ""
         assert os.listdir("/proc/self/fd") == before
     finally:

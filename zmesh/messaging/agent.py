@@ -6,8 +6,14 @@ node still allows this node to send. ``Agent.send`` appends a message directly t
 caches. If none of them applies, the message goes to ``AgentManager.send``, the one slow path, which finds the route and
 waits for credit. ``Agent.publish`` and ``AgentManager.publish`` divide their work in the same way.
 
-An outbox (``outbox.py``) is flushed once per iteration of the event loop. If the sender has been idle, the outbox is
-flushed immediately (``pacing.py``).
+An outbox (``outbox.py``) is the send buffer for one node, and its ``budget`` is how many bytes it accepts right now. It
+is normally flushed once per iteration of the event loop, so that a burst of messages shares a frame. An occasional
+message is flushed at once instead. The *pacer* (``pacing.py``) decides that, in a line that recurs below::
+
+    is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+
+During a burst, ``batching_thread`` is the id of the event loop's thread, so ``is_due`` is false without a call to the
+pacer. Otherwise, ``take_token`` rejects a caller in the wrong thread, and returns whether to flush at once.
 """
 
 from __future__ import annotations
@@ -157,7 +163,10 @@ class Agent:
         self._pacer = messenger.pacer
         self._durable = messenger.durable
         self._tracing = messenger.tracing
+        # A forked child process calls ``forget_routes`` on all ``senders``, so that it cannot use the fast paths.
         senders.add(self)
+
+    # -- sending to one agent ------------------------------------------------------------------------------------------
 
     async def send(  # noqa: C901  # Splitting this hot path would add calls.
         self,
@@ -198,10 +207,10 @@ class Agent:
             JournalError: A durable message could not be stored.
             UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
-        # ``is_due`` is true if the message must be sent immediately, instead of being batched with later messages.
-        # Within a burst, the first comparison fails, so the pacer is not called.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         is_traced = self._tracing.is_on and self._tracing.applies()
+
+        # Step 1: an ordinary message to an agent id goes straight into the outbox of its cached route.
         capability_routes = None
         if not (sealed or durable or is_traced):
             try:
@@ -223,7 +232,7 @@ class Agent:
             ):
                 outbox = route.outbox
                 size = len(payload)
-                # A full mailbox allows a limited number of messages, and ``may_send`` takes one of them.
+                # A receiver whose mailbox has filled up grants a quota of messages. ``may_send`` uses up one of them.
                 if size <= self._inline_bytes and (
                     to not in outbox.full_mailboxes or outbox.full_mailboxes[to].may_send(priority)
                 ):
@@ -247,7 +256,7 @@ class Agent:
                     return Receipt(outbox, number)
             capability_routes = self._by_capability.get(to)
 
-        # Creating ``SendOptions`` validates the arguments, so reuse the previous object if they are the same.
+        # Step 2: validate the options by creating ``SendOptions``, unless they are the same as last time.
         options = self._options
         if not (
             priority is options.priority
@@ -258,7 +267,8 @@ class Agent:
             and durable is options.is_durable
         ):
             options = self._options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
-        # Try the other caches. ``receipt`` is None if the message needs the slow path.
+
+        # Step 3: try the fast path for this kind of message. Each returns None if it cannot take the message.
         if capability_routes is not None:
             receipt = capability_routes.send(payload, options, None)
         elif is_traced:
@@ -273,6 +283,8 @@ class Agent:
             receipt = self.route_cache.send_sealed(to, payload, options)
         else:
             receipt = self.route_cache.try_send(self.agent_id, to, payload, options)
+
+        # Step 4: the slow path finds the route, and waits for credit.
         if receipt is None:
             receipt = await self._manager.send(self, to, payload, options)
         return await self._pacer.flush(receipt) if is_due else receipt
@@ -304,6 +316,8 @@ class Agent:
         """
         if get_ident() != self._thread_ident:
             self._thread.check()
+
+        # Validate the arguments. Each check is called only if its argument is unusual.
         requester = self._requester
         settings = _DEFAULT_SETTINGS
         on_progress = None
@@ -321,7 +335,8 @@ class Agent:
         if type(payload) is not bytes or len(payload) > self._max_bytes:
             payload = checked_payload(payload, self._max_bytes)
         wants_progress = on_progress is not None or settings.idle_s < inf
-        # This hot path inlines ``Requester.ask``, because an extra coroutine would add about 5% to a request's cost.
+
+        # Try the cached route. This inlines ``Requester.ask``, because a coroutine would add about 5% to the cost.
         request = None
         if type(to) is int and not wants_progress:
             request = requester.open_at_once(to, payload, settings, timeout_s)
@@ -331,6 +346,8 @@ class Agent:
             except CancelledError:
                 requester.requests.give_up(request)
                 raise
+
+        # The general path can choose an agent, wait for credit, and report progress.
         if isinstance(to, Capability):
             checked_capability(to.name)
             answer = requester.ask_any(to, payload, settings, timeout_s, on_progress)
@@ -401,6 +418,8 @@ class Agent:
         if is_due:
             await self._pacer.flush(None)
 
+    # -- groups and broadcasts -----------------------------------------------------------------------------------------
+
     async def publish(
         self,
         group: str,
@@ -469,7 +488,11 @@ class Agent:
         sealed: bool = False,
         event_id: EventId | None = None,
     ) -> Receipt:
-        """Internal. Like ``publish``, for a packed value with ``classes`` in a header, or with an id from a client."""
+        """Internal. Like ``publish``, for a serialized event of a typed topic.
+
+        ``classes`` names the event's Python classes, and is sent in a header. ``event_id`` is set if a client has
+        chosen the id of a durable event.
+        """
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
@@ -541,6 +564,8 @@ class Agent:
         self._manager.denials.leave(self.agent_id, group)
         await self._manager.recipients.announce_membership(self, group, None, is_present=False)
 
+    # -- the agent's entry in the registry -----------------------------------------------------------------------------
+
     @property
     def capabilities(self) -> tuple[str, ...]:
         """The service names under which the agent receives messages. Setting this property notifies the mesh."""
@@ -588,6 +613,8 @@ class Agent:
         self._metadata.replace(dict(metadata))
         self._manager.announce(self.agent_id)
 
+    # -- receiving and closing -----------------------------------------------------------------------------------------
+
     def __aiter__(self) -> Agent:
         return self
 
@@ -595,12 +622,12 @@ class Agent:
         self._thread.check()
         if self._tracing.is_on:
             # Asking for the next message ends the handling of the previous one.
-            self._tracing.read(None)
+            self._tracing.switch_reader_to(None)
         message = await self._mailbox.reader.next_message()
         if message is None:
             raise StopAsyncIteration
         if self._tracing.is_on:
-            self._tracing.read(message)
+            self._tracing.switch_reader_to(message)
         return message
 
     async def close(self) -> None:
@@ -608,6 +635,8 @@ class Agent:
         self._thread.check()
         if not self._mailbox.closed:
             await self._manager.unregister(self.agent_id)
+
+    # -- cached routes -------------------------------------------------------------------------------------------------
 
     def plain_route(self, to: int) -> Route | None:
         """Internal. Return the cached route for untraced messages to agent ``to``, or None if there is none."""

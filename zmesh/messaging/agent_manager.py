@@ -8,6 +8,7 @@ These terms recur below:
 - An *outbox* is the send buffer for one node. It numbers each message as a *record*.
 - A *route* holds a destination, the send options, and the outbox that leads there.
 - An outbox has *room* while flow control lets it take more bytes. Without room, a sender waits.
+- A payload above the outbox's ``whole_bytes`` is split into *chunks*, each of which waits for room.
 - A *label* is a message id and a timestamp that the user chose.
 - A *sealed* message is encrypted end to end.
 - An agent's *home* is the node that it runs on.
@@ -186,7 +187,7 @@ class AgentManager:
         self._announced_at = 0.0
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry: asyncio.TimerHandle | None = None
-        self.routing: dict[Agent, None] = {}  # These agents have cached routes.
+        self._agents_with_routes: dict[Agent, None] = {}
         # ``send_message`` sends without an ``Agent`` object, so it has a route cache of its own.
         self._message_routes = MessageRoutes(runtime.max_message_bytes)
         # The generator is seeded, so that simulations are reproducible.
@@ -316,7 +317,7 @@ class AgentManager:
         def outbox_to(to: int) -> Outbox:
             outbox = self._outbox_to(to)
             self._check_alive(outbox.origin.node_id)
-            self.routing[agent] = None
+            self._agents_with_routes[agent] = None
             return outbox
 
         check_open = partial(self.check_open, agent)
@@ -345,6 +346,8 @@ class AgentManager:
             agent_id = self._rng.randrange(ids.start, ids.stop)
             if self._registry.home_of(agent_id) is None:
                 return agent_id
+
+    # -- announcements, and changes of the mesh ------------------------------------------------------------------------
 
     def records(self) -> tuple[AgentRecord, ...]:
         """The registry entries of this node's agents, sorted by agent id."""
@@ -390,9 +393,9 @@ class AgentManager:
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
         self._runtime.access.mesh_changed()
-        for agent in self.routing:
+        for agent in self._agents_with_routes:
             agent.forget_routes()
-        self.routing.clear()
+        self._agents_with_routes.clear()
         self._message_routes.clear()
         if self._unlisted_senders:
             home_of = self._registry.home_of
@@ -472,7 +475,7 @@ class AgentManager:
                 outbox = self._outbox_to(to) if route is None else route.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
             agent.route_cache.remember(route)
-            self.routing[agent] = None
+            self._agents_with_routes[agent] = None
             try:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
@@ -485,8 +488,14 @@ class AgentManager:
     async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:  # noqa: C901  # Splitting it would add calls.
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
 
-        Each pass of the loop chooses an agent, and tries to append the message. The choice is repeated if any agent has
-        gained room during a wait, or if the chosen agent's node was lost.
+        Each pass of the loop chooses an agent, and then sends in one of three ways:
+
+        1. If the chosen agent has room, the message is appended at once.
+        2. If the caller is a handler whose own agent has the capability, waiting could deadlock: all those agents might
+           wait for each other. The caller's own agent then takes the message, or ``CyclicSender`` sends it.
+        3. Any other caller waits for room.
+
+        The loop chooses again if some agent has gained room during the wait, or if the chosen agent's node was lost.
         """
         router = self.router
         from_agent = agent.agent_id
@@ -497,7 +506,7 @@ class AgentManager:
         waits_for_chosen_agent = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
         checked_capability(to.name)
         agent.route_cache.remember_capability(router, from_agent, to)
-        self.routing[agent] = None
+        self._agents_with_routes[agent] = None
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
             self.check_open(agent)
@@ -505,9 +514,7 @@ class AgentManager:
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.whole_bytes
 
-            # A handler must not wait for the agents of its own capability, because they may all wait for each other.
-            # ``own_agent`` is the agent of the calling handler, if that agent could take the message itself. It does
-            # so if the chosen agent has no room, unless a key has determined the choice.
+            # In case 2, redirect the message to the caller's own agent, unless a routing key ties it to the chosen one.
             own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
             if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
                 destination = own_agent
@@ -521,6 +528,7 @@ class AgentManager:
                     own_mailbox = self._mailboxes[own_agent.agent_id]
                     number = await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload)
                 else:
+                    # In case 3, ``unless_dead`` ends each wait with ``PeerLost`` if the chosen agent's node dies.
                     if not waits_for_chosen_agent:
                         waiting = router.wait_for_room(to, from_agent, len(payload))
                         must_choose_again = await self.requests.unless_dead(outbox, waiting)
@@ -529,7 +537,8 @@ class AgentManager:
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
-                if outbox.closed is not None and self._is_current(outbox):
+                would_get_same_closed_outbox = outbox.closed is not None and self._is_current(outbox)
+                if would_get_same_closed_outbox:
                     raise
                 if ttl_ms:
                     options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
@@ -540,6 +549,8 @@ class AgentManager:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, 1)
             return Receipt(outbox, number)
+
+    # -- waiting for room ----------------------------------------------------------------------------------------------
 
     async def _append(self, route: Route, payload: bytes, label: Label | None = None) -> int:
         """Append a message to the route's outbox once there is room, and return the message's record number.
@@ -560,22 +571,26 @@ class AgentManager:
             async with asyncio.timeout(ttl_ms / 1000):
                 return await self._append_when_possible(route, payload, label, expires_at)
         except TimeoutError:
-            text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
-            message_id = ""
-            if label is not None:
-                message_id, _ = label
-            self._runtime.losses.record(
-                LossCause.EXPIRED,
-                # The message was never appended, so it has no session prefix and no record number.
-                prefix="",
-                first=0,
-                detail=text,
-                to_node=to_node,
-                from_agent=route.from_agent,
-                to_agent=route.to_agent,
-                ids=[message_id],
-            )
-            raise MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text) from None
+            raise self._record_expiry(route, ttl_ms, to_node, label) from None
+
+    def _record_expiry(self, route: Route, ttl_ms: int, to_node: str, label: Label | None) -> MessageFailed:
+        """Record the loss of a message that has expired while it waited for room. Returns the sender's error."""
+        text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
+        message_id = ""
+        if label is not None:
+            message_id, _ = label
+        self._runtime.losses.record(
+            LossCause.EXPIRED,
+            # The message was never appended, so it has no session prefix and no record number.
+            prefix="",
+            first=0,
+            detail=text,
+            to_node=to_node,
+            from_agent=route.from_agent,
+            to_agent=route.to_agent,
+            ids=[message_id],
+        )
+        return MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text)
 
     async def _append_when_possible(
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
@@ -586,11 +601,12 @@ class AgentManager:
         if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
             sender = self._mailboxes.of_current_handler()
             if sender is not None and sender.agent_id == route.to_agent:
-                # A message is perishable if it has a TTL, or if its mailbox drops messages when full. A long backlog
-                # would lose such messages, so the handler still waits for room, unless waiting would block its agent.
-                is_perishable = sender.drops or route.ttl_ms
-                if not is_perishable or await self._cyclic_sender.would_block_agent(sender):
+                # ``CyclicSender`` lets a long backlog build up, in which messages could expire or overflow. If either
+                # can happen, the handler waits for room after all, provided that its agent can work meanwhile.
+                backlog_could_lose_message = sender.drops or route.ttl_ms
+                if not backlog_could_lose_message or await self._cyclic_sender.would_block_agent(sender):
                     return await self._cyclic_sender.send_locally(sender, route, payload, label)
+
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
             self._update_remaining_ttl(route, expires_at)
@@ -607,6 +623,8 @@ class AgentManager:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
+
+    # -- sealed and durable messages -----------------------------------------------------------------------------------
 
     async def _send_sealed(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
@@ -625,6 +643,7 @@ class AgentManager:
                 f"registered on any node: wait for it with network.registry.wait_for_agent({to_agent}), then send "
                 "again"
             )
+        # A node announces its support for sealed messages and for policies with the same flag.
         if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
             raise UsageError(
                 f"node {node_id} runs an older version of zmesh that cannot decrypt sealed (end-to-end encrypted) "
@@ -651,7 +670,7 @@ class AgentManager:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
         if key is not None:
             agent.route_cache.sealed[to_agent] = route, key
-            self.routing[agent] = None
+            self._agents_with_routes[agent] = None
         return Receipt(route.outbox, await self._append(route, data))
 
     def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
@@ -670,7 +689,7 @@ class AgentManager:
 
     def _discard_session_keys(self) -> None:
         self._key_expiry = None
-        for agent in self.routing:
+        for agent in self._agents_with_routes:
             agent.route_cache.sealed.clear()
 
     async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
@@ -689,6 +708,8 @@ class AgentManager:
             check_agent_id(to)
         outbox = self.durable.outbox or await self.durable.open_outbox()
         return await outbox.submit(agent.agent_id, to, data, options, target)
+
+    # -- messages that the network sends without an ``Agent`` ----------------------------------------------------------
 
     async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
         """Send a message from the system agent to every agent of the mesh."""
@@ -773,6 +794,8 @@ class AgentManager:
             receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
         return await self.pacer.flush(receipt) if is_due else receipt
 
+    # -- replies -------------------------------------------------------------------------------------------------------
+
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
         """Answer a request, or confirm that a durable message was handled. See ``Agent.reply``."""
         self.thread.check()
@@ -798,6 +821,8 @@ class AgentManager:
         sending_items = mailbox.reader.reply(message, data)
         if sending_items is not None:
             await sending_items
+
+    # -- finding an agent's node ---------------------------------------------------------------------------------------
 
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)

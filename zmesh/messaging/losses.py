@@ -222,7 +222,7 @@ class Undeliverable:
         self._losses = losses
         self._logged: dict[int, None] = {}
 
-    def take(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
+    def drop_for_unknown_agent(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         """Drop a record group whose first record is numbered ``first``, because its agent is not here."""
         if record_group.to_agent not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged[record_group.to_agent] = None

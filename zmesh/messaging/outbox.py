@@ -93,7 +93,7 @@ class Route(Struct, eq=False):
 
 
 class _UnblockedRoute(Route):
-    """The route of a message that keeps waiting only for credit if its mailbox becomes full."""
+    """A route that names no mailbox, so that its messages wait only for credit, and never for a full mailbox."""
 
     @property
     def mailbox(self) -> None:
@@ -124,7 +124,9 @@ class OpenRequest(Struct, eq=False):
     # The record's number is 0 while the request is being gathered. ``Outbox.number_of`` assigns it.
     number: int = 0
     offset: int | None = None  # A stream begins at this item.
-    options: tuple[tuple[Kind, bytes], ...] = ()  # These WATCH and CREDIT records follow the request.
+    # The *options* of a request are the (kind, payload) of extra records that follow it: WATCH asks for keepalives, and
+    # CREDIT allows the first items of a stream.
+    options: tuple[tuple[Kind, bytes], ...] = ()
 
 
 class _Gathering(Struct):
@@ -169,6 +171,7 @@ class Outbox(SendQueue):
     group, which lists an *address* (receiver, sender, message type) for each message.
 
     ``budget``, which comes from ``SendQueue``, is the number of bytes that senders may append without waiting.
+    ``budget_base`` is the budget of an empty outbox, so their difference is the size of the unflushed records.
     """
 
     __slots__ = (
@@ -215,7 +218,9 @@ class Outbox(SendQueue):
         self.next_record = 1
         self._flush_scheduled = False
         self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
-        # Each of these lists is the column with the same name in the last record group that has such a column.
+        # Beside its payloads, a record group can have these three lists, with an entry for each record. The attributes
+        # refer to the newest such lists, so that senders can append to them. ``correlations`` has the numbers of the
+        # requests being answered. An INTERLEAVED group reuses that field for its addresses.
         self.correlations: list[int] = []
         self.ids: list[str] = []
         self.timestamps: list[int] = []
@@ -245,6 +250,8 @@ class Outbox(SendQueue):
         self.times_forgotten = 0  # The other side has dropped its session, and the answers it owed, this many times.
         # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
         self._lone_request = 0
+
+    # -- messages ------------------------------------------------------------------------------------------------------
 
     def set_preamble(self, send: Callable[[], None]) -> None:
         """Call ``send`` once, just before the next record is added, so that ``send`` can add records ahead of it.
@@ -287,6 +294,33 @@ class Outbox(SendQueue):
             return await self.send_large(_UnblockedRoute(*astuple(route.copy())), payload)
         await self.wait_for_room(len(payload), route.priority)
         return self.append(route, payload)
+
+    def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
+        """Like ``append``, for a message with an id and a timestamp that the caller chose.
+
+        The other messages of its route must have them too.
+        """
+        if route.payloads is None:
+            self.end_record_group()  # The open record group may have no labels, so it must not be continued.
+            self.open_record_group(route)
+            self.ids = self.record_groups[-1].ids = []
+            self.timestamps = self.record_groups[-1].timestamps = []
+        message_id, timestamp = label
+        self.ids.append(message_id)
+        self.timestamps.append(timestamp)
+        self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
+        return self.append(route, payload)
+
+    def append_control(self, control: ControlMessage) -> None:
+        """Send the other node a control message, even without credit: they are small, and some of them bring credit."""
+        route = self._control_route
+        if route is None:
+            route = self._control_route = Route(
+                self, Kind.CONTROL, to_agent=0, from_agent=0, message_type=0, priority=0, ttl_ms=0
+            )
+        self.append(route, encode_control(control))
+
+    # -- requests ------------------------------------------------------------------------------------------------------
 
     def add_request(self, request: OpenRequest, payload: bytes) -> None:
         """Add a request of at most ``INLINE_BYTES``. The caller has checked that there is budget.
@@ -372,6 +406,8 @@ class Outbox(SendQueue):
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
                 self.record_groups.append(RecordGroup(kind, *fields, 0, list(payloads.values()), list(payloads)))
 
+    # -- answers, and other records about a request --------------------------------------------------------------------
+
     def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int = CRITICAL) -> None:
         """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits.
 
@@ -401,21 +437,20 @@ class Outbox(SendQueue):
         await self.wait_for_room(len(payload), route.priority)
         self.append(route, payload, correlation)
 
-    def break_reference_cycles(self) -> None:
-        """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
-        self.end_record_group()
-        self._control_route = None
-        self._about_route = None
-        self.origin = copy(self.origin)
-        self.origin.outbox = None
-
     def append_about(self, kind: Kind, request: Route, number: int, payload: bytes = b"") -> None:
         """Send a record about request ``number`` to the agent that has it, even without credit."""
         self._append_about(kind, request.to_agent, request.from_agent, request.priority, number, payload)
 
     def append_progress(self, message: ReceivedMessage, payload: bytes = b"") -> None:
         """Notify the requester that its request is being worked on, even without credit."""
-        self._append_about(Kind.PROGRESS, message.from_agent, message.to_agent or 0, 1, message._number, payload)
+        self._append_about(
+            Kind.PROGRESS,
+            message.from_agent,
+            message.to_agent or 0,
+            priority=1,
+            number=message._number,
+            payload=payload,
+        )
 
     def _append_about(
         self, kind: Kind, to_agent: int, from_agent: int, priority: int, number: int, payload: bytes
@@ -437,30 +472,32 @@ class Outbox(SendQueue):
             self.append_reply(failure, correlation, encode_failure(MessageTooLarge.__name__, text))
         return size > max_bytes
 
+    # -- record groups -------------------------------------------------------------------------------------------------
+
     def open_record_group(self, route: Route) -> list[bytes]:  # noqa: C901  # Splitting this hot path would add calls.
         """End the open record group, start one for ``route``, and return the list to append payloads to.
 
-        Schedules a flush.
+        In two cases, the open group is continued instead, which saves a header: the routes differ only in an unsampled
+        trace (``_extend_with_trace``), or only in their addresses (``_interleave``). A new group schedules a flush.
         """
         if self.preamble is not None and route.kind is not Kind.STATE:
             self.send_preamble()
 
-        # Close the open route. If the new route can share its record group, that saves a header.
         previous = self._open_route
         if previous is not None:
-            shared = previous.payloads
+            open_payloads = previous.payloads
             previous.payloads = None
             # This is the hot path for alternating routes. It applies if ``_interleave`` has accepted this route before,
             # and every record of the open group already has its own address.
-            is_known_route = shared is self._interleaved_payloads and route in self._addresses
+            is_known_route = open_payloads is self._interleaved_payloads and route in self._addresses
             if is_known_route and self.next_record == self._first_unaddressed:
                 self.correlations += self._addresses[route]
                 self._first_unaddressed += 1
                 self._open_route = route
-                route.payloads = shared
+                route.payloads = open_payloads
                 return self._interleaved_payloads
             if type(route.trace) is UnsampledTrace:
-                shared = self._extend_record_group(previous, route)
+                shared = self._extend_with_trace(previous, route)
                 if shared is not None:
                     return shared
             elif route.kind is MESSAGE and previous.kind is MESSAGE and self.takes_interleaved:
@@ -479,10 +516,14 @@ class Outbox(SendQueue):
         return payloads
 
     def _interleave(self, route: Route) -> list[bytes] | None:
-        """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so."""
+        """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so.
+
+        An address is written only when the route changes. After messages to A, B, B, the list is [A, B], and the last
+        message implicitly repeats B. A further message to A makes the list [A, B, B, A].
+        """
         record_group = self.record_groups[-1]
-        has_options = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
-        if has_options or route.priority != record_group.priority or route.encoding is not record_group.encoding:
+        needs_own_header = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
+        if needs_own_header or route.priority != record_group.priority or route.encoding is not record_group.encoding:
             return None
         if record_group.kind is not INTERLEAVED and not self._make_interleaved(record_group):
             return None
@@ -503,9 +544,12 @@ class Outbox(SendQueue):
 
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
         """Turn a short record group of messages without options into an INTERLEAVED one. Returns whether it did."""
+        # The receiver charges credit by a group's average record size. In a large frame, an average across several
+        # agents would be too inaccurate.
+        if self.frame_bytes > FRAME_BYTES:
+            return False
         if not (
-            self.frame_bytes <= FRAME_BYTES  # In larger frames, the receiver needs each agent's share of the bytes.
-            and trace_of(record_group) is None
+            trace_of(record_group) is None
             and record_group.message_type < SEALED
             and record_group.ids is None
             and not record_group.ttl_ms
@@ -520,7 +564,7 @@ class Outbox(SendQueue):
         record_group.correlations = self.correlations
         return True
 
-    def _extend_record_group(self, before: Route, route: Route) -> list[bytes] | None:
+    def _extend_with_trace(self, before: Route, route: Route) -> list[bytes] | None:
         """Continue the open record group if the two routes differ only in their traces, and neither trace is sampled.
 
         Returns the group's list of payloads, or None if ``route`` needs a new group.
@@ -562,13 +606,14 @@ class Outbox(SendQueue):
             record_group.encoding = route.encoding
         if route.is_job_work:
             record_group = of_job(record_group)
-        # Records of these kinds refer to a request, or to an offset in a stream.
+        # REPLY, FAILURE, CANCEL, ITEM, PROGRESS, CREDIT and WATCH records name a request, and STREAM records an offset.
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             record_group.correlations = self.correlations = []
         if trace is not None:
             record_group.trace = trace
             self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
-        if self.frame_bytes > FRAME_BYTES:  # A smaller frame stays far below ``MAX_PART_BYTES`` with any headers.
+        # Headers are counted only in an enlarged frame, which they could push over the transport's size limit.
+        if self.frame_bytes > FRAME_BYTES:
             self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
         return record_group  # type: ignore[no-any-return]  # one of these classes
@@ -595,28 +640,7 @@ class Outbox(SendQueue):
             self._addresses.clear()
         return record_groups
 
-    def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
-        """Like ``append``, for a message with an id and a timestamp that the caller chose.
-
-        The other messages of its route must have them too.
-        """
-        if route.payloads is None:
-            self.end_record_group()  # The open record group may have no labels, so it must not be continued.
-            self.open_record_group(route)
-            self.ids = self.record_groups[-1].ids = []
-            self.timestamps = self.record_groups[-1].timestamps = []
-        message_id, timestamp = label
-        self.ids.append(message_id)
-        self.timestamps.append(timestamp)
-        self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
-        return self.append(route, payload)
-
-    def append_control(self, control: ControlMessage) -> None:
-        """Send the other node a control message, even without credit: they are small, and some of them bring credit."""
-        route = self._control_route
-        if route is None:
-            route = self._control_route = Route(self, Kind.CONTROL, 0, 0, 0, 0, 0)
-        self.append(route, encode_control(control))
+    # -- flushing, large payloads and closing --------------------------------------------------------------------------
 
     def schedule_flush(self) -> None:
         """Flush once in the next tick of the loop, however often this is called."""
@@ -636,6 +660,14 @@ class Outbox(SendQueue):
     def flush_soonest(self) -> None:
         """Send what was appended, without waiting for more."""
         self.flush()
+
+    def break_reference_cycles(self) -> None:
+        """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
+        self.end_record_group()
+        self._control_route = None
+        self._about_route = None
+        self.origin = copy(self.origin)
+        self.origin.outbox = None
 
     def cause_of(self, number: int) -> str:
         """The cause if a record was lost or refused, as far as this node knows; empty if it was not."""
@@ -701,6 +733,9 @@ class Outbox(SendQueue):
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
     ) -> int:
         """Send a payload of any size, a chunk at a time as credit allows. Returns the number of its last record."""
+
+
+# -- received messages -------------------------------------------------------------------------------------------------
 
 
 class StreamState:

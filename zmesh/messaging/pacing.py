@@ -7,6 +7,9 @@ leaves its messages for the next tick of the event loop.
 
 *Coalescing* serves a fast, steady stream that has only one message per tick. Its messages wait a millisecond for others
 to join their frame. Each queue has a score of *points* that says whether such a wait is likely to pay off.
+
+The pacer also *yields* on behalf of a sender that blocks the event loop, as in a loop of ``await agent.send(...)`` and
+``time.sleep(1)``. Otherwise, the node could not connect, finish large messages, or answer its peers.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from zmesh.messaging.runtime import NodeRuntime
 
 T = TypeVar("T")
 
+# -- batching ----------------------------------------------------------------------------------------------------------
+
 # Sending a message immediately costs one token. A sender earns a token by being idle for this long, which is about ten
 # times the duration of an immediate send.
 TOKEN_S: Final = 0.00025
@@ -33,6 +38,9 @@ MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst 
 MAX_BLOCKED_TOKENS: Final = 256
 # When a sender runs out of tokens, its messages are batched for this long.
 BATCHING_S: Final = 0.01
+
+# -- yielding ----------------------------------------------------------------------------------------------------------
+
 # A sender counts as blocking if it spends this long between two sends without yielding to the event loop.
 BLOCKING_S: Final = 0.001
 YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
@@ -46,10 +54,12 @@ MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or f
 # All sends share one deadline for waiting for new connections. After that deadline, no send waits for a connection for
 # this long. Otherwise, sending to many new peers could take ``MAX_WAIT_S`` per peer.
 CONNECT_INTERVAL_S: Final = 1.0
-POLL_S: Final = 0.001
+POLL_S: Final = 0.001  # A waiting send checks at this interval whether it can continue.
 # A task that lets the node work yields to the event loop this many times. Reading a peer's request and sending the
 # reply takes several iterations of the loop.
 PAUSE_TICKS: Final = 4
+
+# -- coalescing --------------------------------------------------------------------------------------------------------
 
 # The messages of a dense stream wait this long for others to share their frame. uvloop has no shorter timers.
 COALESCE_S: Final = 0.001
@@ -156,11 +166,13 @@ class SendPacer:
         senders.add(self)
 
     def forget_routes(self) -> None:
-        """End batching in a forked child process.
+        """End batching in a forked child process, which calls a method of this name on all registered ``senders``.
 
         The child has its parent's thread id, so its senders would otherwise skip ``take_token``, which refuses to send.
         """
         self.batching_thread = 0
+
+    # -- batching and yielding -----------------------------------------------------------------------------------------
 
     def take_token(self) -> bool:
         """Return whether to flush the next message at once. Raises ``UsageError`` outside the event loop's thread."""
@@ -172,6 +184,7 @@ class SendPacer:
         if self._tokens < limit:
             self._tokens = min(limit, self._tokens + self._pause_s / TOKEN_S)
         if self._tokens < 1:
+            # If batching cannot be started, the message is flushed even without a token.
             is_batching = self._start_batching()
             return not is_batching
         self._tokens -= 1
@@ -183,20 +196,28 @@ class SendPacer:
         for flush in self.on_flush:
             flush()
         self._links.flush()
+
+        # The sender is *blocking* if the loop has not run for a while, and the sender spends time between its sends.
         now = self._clock()
         blocked_s = now - self._loop_blocked_since
         is_blocking = blocked_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
         is_handler = OVERDRAWN.get() is not None  # This context variable is set only in handlers.
-        # A new connection makes progress only while the event loop runs. A handler waits for one only if it is
-        # blocking.
-        if (is_blocking or not is_handler) and self._links.is_connecting(now - MAX_WAIT_S, send_began_at):
+
+        # A new connection makes progress only while the event loop runs, so wait for it. Handlers avoid waiting,
+        # because their agent would start the next message meanwhile.
+        may_wait_for_connection = is_blocking or not is_handler
+        if may_wait_for_connection and self._links.is_connecting(now - MAX_WAIT_S, send_began_at):
             await self._wait_for_connections(now, send_began_at)
+
         # If the sender has kept the event loop from running for too long, let the node do its pending work.
-        if (is_blocking and not is_handler) or blocked_s >= LATE_YIELD_AFTER_S:
+        yields_early = is_blocking and not is_handler
+        if yields_early or blocked_s >= LATE_YIELD_AFTER_S:
             until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
             for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)
             await self._wait_while(self._links.is_transmitting, until)
+
+        # Measure how long the loop stays blocked from here on. ``_on_tick`` ends the measurement when the loop runs.
         self._active_at = self._clock()
         if self._loop_blocked_since == inf:
             self._loop_blocked_since = self._active_at
@@ -239,6 +260,7 @@ class SendPacer:
         gap_s = now - pace.flushed_at
         if gap_s < DENSE_GAP_S:
             pace.is_scheduled = True
+            # The sending task matters only once the queue has enough points for its messages to wait.
             sender = asyncio.current_task(self._loop) if pace.points >= START_POINTS else None
             self._loop.call_soon(self._end_dense_tick, queue, sender)
             return

@@ -233,7 +233,7 @@ class OpenRequests:
                 self._statistics.requests_timed_out += 1
                 to = request.route.to_agent
                 followed = self._followed.get(request)
-                error = no_answer(to, request.timeout_s) if followed is None else self.silence(to, followed)
+                error = no_answer(to, request.timeout_s) if followed is None else self.timeout_error(to, followed)
                 request.future.set_exception(error)
         outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
         if not requests:
@@ -272,7 +272,7 @@ class OpenRequests:
         asked = inf if timeout_s is None else self.clock() + timeout_s
         return asked if inherited is None else min(asked, inherited)
 
-    def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
+    def timeout_error(self, to: int, followed: FollowedRequest) -> RequestTimeout:
         """Build the ``RequestTimeout`` for a request that has reached its idle timeout or its overall deadline."""
         if self.clock() < followed.until:
             ended_at, stall_s = self._stall

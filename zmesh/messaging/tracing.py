@@ -7,6 +7,9 @@ nothing is added to a message.
 
 Messages in the same trace context share their headers, and so their route and their record group. Spans are made only
 where one may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
+
+OpenTelemetry keeps the current span in a *context*. A *scope* is a ``with`` block in which a given context is current.
+A trace is *dropped*, or *unsampled*, if its spans are not recorded. Its ``traceparent`` header is still passed on.
 """
 
 from __future__ import annotations
@@ -47,8 +50,9 @@ EVERYBODY: Final = "everybody"
 TraceHeaders = dict[str, str]
 # A destination is an agent, a capability, a group, or None for all agents.
 Destination = int | Capability | str | None
+# A batch of received messages normally has one set of headers. Two sentinels, which are compared by identity, mark the
+# other cases: its messages have no trace, or each belongs to a different unsampled trace.
 NO_TRACE: Final[TraceHeaders] = {}
-# Marks a batch in which each message has a trace of its own, and none is sampled.
 OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}
 # This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
 CLASSES_HEADER: Final = "zmesh-classes"
@@ -65,9 +69,9 @@ _FOLLOWS_PARENTS: Final = re.compile(
 )
 _BUFFERS: Final = (bytes, bytearray, memoryview)
 
-# ``_import_api`` sets the following names.
-_current_context: Callable[[], Context]
-_unread_span: Callable[[TraceHeaders], Span]
+# OpenTelemetry is optional, so the following names have no values until ``_import_api`` has run.
+_current_context: Callable[[], Context]  # This function is a faster ``context.get_current``.
+_lazy_parent_span: Callable[[TraceHeaders], Span]  # This makes a span that parses its headers on first use.
 _SPAN_KEY: str  # A context stores its span under this key.
 _CLIENT: SpanKind
 _SERVER: SpanKind
@@ -128,6 +132,17 @@ class TraceScope:
 class Tracing:
     """The spans of one node. Used on the loop's thread.
 
+    A node is in one of three modes, and only ever moves down this table:
+
+        mode        entered by            is_on   has_spans   applies()
+        off         (initially)           False   False       false
+        passing on  ``follow``            True    False       true within a trace
+        recording   ``detect_provider``   True    True        true
+
+    Senders test ``is_on and applies()`` to learn whether a message needs tracing. They then get its span from ``begin``
+    or ``request``, and its trace headers from ``headers``. A mailbox runs a whole batch within ``shared_scope`` if no
+    spans are needed, and otherwise each message within ``handling``.
+
     Most methods may only be called while ``is_on``. They use the modules that ``_import_api`` has imported.
     """
 
@@ -141,8 +156,8 @@ class Tracing:
         self._tracer: Tracer | None = None
         self._follows_parents = False  # The sampler drops every span whose parent is not sampled.
         # These cache the contexts of the last message sent, and of the last one received.
-        self._sending: TraceContext | None = None
-        self._receiving: TraceContext | None = None
+        self._last_sent: TraceContext | None = None
+        self._last_received: TraceContext | None = None
         self._traces: OrderedDict[str, str] = OrderedDict()  # Maps a message's id to its trace's id.
 
     def detect_provider(self, _now: float = 0.0) -> None:
@@ -153,7 +168,7 @@ class Tracing:
             if not isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
                 self._tracer = trace.get_tracer("zmesh", __version__)
                 self._follows_parents = _follows_parents(getattr(provider, "sampler", None))
-                self._sending = self._receiving = None
+                self._last_sent = self._last_received = None
                 self.is_on = self.has_spans = True
                 self.applies = lambda: True
 
@@ -197,9 +212,9 @@ class Tracing:
 
     def _context_for_sending(self, otel_context: Context) -> TraceContext:
         """Return the ``TraceContext`` for messages sent in this context. The last one is cached."""
-        cached = self._sending
+        cached = self._last_sent
         if cached is None or cached.otel_context is not otel_context:
-            cached = self._sending = TraceContext(
+            cached = self._last_sent = TraceContext(
                 otel_context, None, self._is_dropped(trace.get_current_span(otel_context))
             )
         return cached
@@ -265,16 +280,16 @@ class Tracing:
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def without_spans(self, headers: TraceHeaders) -> TraceScope | None:
+    def shared_scope(self, headers: TraceHeaders) -> TraceScope | None:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
         if headers is OWN_TRACES:
             return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
         known = self._context_for_receiving(headers)
         return TraceScope(known.otel_context) if known.is_dropped or self._tracer is None else None
 
-    def enter(self, message: AgentMessage) -> None:
-        """Within the scope of ``OWN_TRACES``: change to the trace of this message."""
-        context.attach(context.Context({_SPAN_KEY: _unread_span(message.trace_headers)}))
+    def switch_to_trace_of(self, message: AgentMessage) -> None:
+        """Make a message's trace the current one. Call this within ``shared_scope(OWN_TRACES)``, which undoes it."""
+        context.attach(context.Context({_SPAN_KEY: _lazy_parent_span(message.trace_headers)}))
 
     def handling(self, message: AgentMessage, *, is_request: bool) -> AbstractContextManager[None]:
         """Run the handler of a message in a span, or at least in the trace that the message belongs to."""
@@ -283,14 +298,15 @@ class Tracing:
             return NO_SCOPE
         parent = self._context_for_receiving(headers)
         span = self._start_receiving_span("process", message, parent, is_request=is_request)
-        return (
-            TraceScope(parent.otel_context) if span is None else TraceScope(_with_span(span, parent.otel_context), span)
-        )
+        if span is None:
+            return TraceScope(parent.otel_context)
+        return TraceScope(_with_span(span, parent.otel_context), span)
 
-    def read(self, message: AgentMessage | None) -> None:
+    def switch_reader_to(self, message: AgentMessage | None) -> None:
         """Put the current task into the trace of the message that it has read, until it reads another one.
 
-        The message is None when the task is about to read another one.
+        This serves ``async for message in agent``, where no ``with`` block can surround the handling. Pass None before
+        the next read, to restore the task's own context.
         """
         if message is None:
             if (before := _BEFORE_READING.get()) is not None:
@@ -311,16 +327,19 @@ class Tracing:
 
     def _context_for_receiving(self, headers: TraceHeaders) -> TraceContext:
         """Return the ``TraceContext`` for messages that arrive with these headers. The last one is cached."""
-        cached = self._receiving
+        cached = self._last_received
         if cached is None or cached.headers != headers:
-            if (found := _parse_sole_traceparent(headers)) is None:
+            found = _parse_sole_traceparent(headers)
+            if found is None:
+                # Arbitrary headers need OpenTelemetry's propagators, which are slow.
                 otel_context = _context_of(headers)
                 is_dropped = self._is_dropped(trace.get_current_span(otel_context))
             else:
-                otel_context = context.Context({_SPAN_KEY: _unread_span(headers)})
+                # For a lone ``traceparent``, only the flags are needed now.
+                otel_context = context.Context({_SPAN_KEY: _lazy_parent_span(headers)})
                 _, _, flags = found.groups()
                 is_dropped = self._follows_parents and not int(flags, 16) & SAMPLED
-            cached = self._receiving = TraceContext(otel_context, headers, is_dropped)
+            cached = self._last_received = TraceContext(otel_context, headers, is_dropped)
         return cached
 
     def failed(self, error: BaseException) -> None:
@@ -328,9 +347,11 @@ class Tracing:
         if self._tracer is not None:
             _record_error(trace.get_current_span(), error)
 
+    # -- traces of other work than messages ----------------------------------------------------------------------------
+
     @contextmanager
     def continuing(self, headers: Mapping[str, str]) -> Iterator[None]:
-        """Put what is sent within this context in the trace of these headers, unless there is a current span."""
+        """Continue an outside trace, such as an HTTP request's, within this block. See ``_is_in_other_trace``."""
         headers = _normalized(headers)
         if "traceparent" in headers:
             self.follow()
@@ -343,7 +364,7 @@ class Tracing:
     def work(
         self, name: str, headers: Mapping[str, str] | None = None, **attributes: str
     ) -> AbstractContextManager[None]:
-        """Put work that is no message in a span, or at least in its trace. May be called while tracing is off.
+        """Return a scope that traces other work than a message, such as a job's step. Tracing may be off.
 
         The span continues the trace of ``headers``: a new one if they are empty, the current one if they are None.
         """
@@ -456,6 +477,9 @@ def _is_in_other_trace(headers: TraceHeaders) -> bool:
     return current.is_valid and not (current.is_remote and "traceparent" in headers)
 
 
+# -- importing OpenTelemetry -------------------------------------------------------------------------------------------
+
+
 def _import_api() -> None:
     """Import what this module uses of OpenTelemetry. Raises ``ImportError``."""
     global context, propagate, trace
@@ -468,7 +492,7 @@ def _import_api() -> None:
 def _bind_api_names() -> None:
     """Look up once what each message needs."""
     # These globals take the place of imports.
-    global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
+    global _current_context, _lazy_parent_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
     # OpenTelemetry keeps its context variable private, but the token of ``attach`` refers to it.
     token = context.attach(context.get_current())
     context.detach(token)
@@ -483,23 +507,23 @@ def _bind_api_names() -> None:
     _PRODUCER = kinds.PRODUCER
     _CONSUMER = kinds.CONSUMER
 
-    class UnreadSpan(trace.NonRecordingSpan):
+    class LazyParentSpan(trace.NonRecordingSpan):
         """The parent span that trace headers describe. They are parsed on first use, which few handlers need."""
 
         def __init__(self, headers: TraceHeaders) -> None:
             self._headers = headers
 
         @cached_property
-        def _found(self) -> SpanContext:
+        def _span_context(self) -> SpanContext:
             return trace.get_current_span(_context_of(self._headers)).get_span_context()
 
         def get_span_context(self) -> SpanContext:
-            return self._found
+            return self._span_context
 
         def __repr__(self) -> str:
-            return f"NonRecordingSpan({self._found!r})"
+            return f"NonRecordingSpan({self._span_context!r})"
 
-    _unread_span = UnreadSpan
+    _lazy_parent_span = LazyParentSpan
 
 
 def _follows_parents(sampler: Any) -> bool:
@@ -512,6 +536,8 @@ def _with_span(span: Span, otel_context: Context) -> Context:
     return context.Context({**otel_context, _SPAN_KEY: span})
 
 
+# -- writing and reading headers ---------------------------------------------------------------------------------------
+#
 # The propagators take longer than all the rest of a message. So a ``traceparent`` that stands alone is written and read
 # here, unless the program has chosen other propagators.
 

@@ -33,6 +33,7 @@ from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_V
 RECHECK_S: Final = 1.0
 # Each connection is rechecked once in this many rounds.
 RECHECK_ROUNDS: Final = 10
+# For each transport, this has the listener's name in messages, and the kind of incident for a refused connection.
 LISTENERS: Final = {
     "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
     "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
@@ -115,8 +116,8 @@ class IncomingConnections:
         self.receiver = receiver
         self.incidents = incidents
         self.receive_frame = receiver.receive_frame
-        self.heard = plane_state.names
-        self.expelled = plane_state.expelled
+        self.heard = plane_state.names  # Adding a node's name tells the failure detector that the node is alive.
+        self.expelled = plane_state.expelled  # These nodes have been revoked.
         self.zap = ZapClient(context, loop)
         # Each node's admitted connections are listed from the oldest to the newest.
         self.by_node: dict[str, list[IncomingConnection]] = {}
@@ -125,7 +126,7 @@ class IncomingConnections:
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
         self._round = 0
-        self._skipped_rounds = 0
+        self._rounds_since_recheck = 0
 
     def start(self) -> None:
         """Recheck the admission of the connections regularly, while there are any."""
@@ -137,9 +138,12 @@ class IncomingConnections:
         idle_check_at = self._plane_state.idle_check_at
         if idle_check_at is None:
             return RECHECK_S
-        # This margin keeps a timer that fires early from causing a second round.
+        # Rounds are due at ``idle_check_at`` plus any multiple of ``RECHECK_S``. Find the first such time that is at
+        # least ``early_s`` away. Without that margin, a timer that fires early would run the same round again.
         early_s = 2 * TIMER_STEP_S
-        return (idle_check_at - time.monotonic() - early_s) % RECHECK_S + early_s + TIMER_STEP_S
+        until_idle_check_s = idle_check_at - time.monotonic()
+        until_round_s = (until_idle_check_s - early_s) % RECHECK_S + early_s
+        return until_round_s + TIMER_STEP_S
 
     def close(self) -> None:
         """Close all connections."""
@@ -191,14 +195,19 @@ class IncomingConnections:
         for node_id in [name for name in self.by_node if name in self.expelled]:
             for connection in self.by_node[node_id][:]:
                 connection.end()
-        # Each ZAP request wakes the control thread. So a node with a long idle interval skips rounds, and then does the
-        # work of several at once, including the rechecks that would become due while it skips the next ones.
+
+        # Each ZAP request wakes the control thread, so the rounds of one idle interval are combined. For example, a
+        # node that wakes every 5 s while idle rechecks half of its connections in every fifth round.
         self._round += 1
-        self._skipped_rounds += 1
-        if self._skipped_rounds < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
+        self._rounds_since_recheck += 1
+        rounds_per_idle_interval = self._plane_state.idle_interval_s // RECHECK_S
+        if self._rounds_since_recheck < min(RECHECK_ROUNDS, rounds_per_idle_interval):
             return
-        rounds = self._skipped_rounds
-        self._skipped_rounds = 0
+        rounds = self._rounds_since_recheck
+        self._rounds_since_recheck = 0
+
+        # Include the connections that would become due during the skipped rounds ahead. The quota spreads the work if
+        # many connections are due together.
         due = [connection for connection, due_round in self._due_rounds.items() if due_round < self._round + rounds]
         quota = math.ceil(len(self._due_rounds) * rounds / RECHECK_ROUNDS)
         for connection in due[:quota]:
@@ -217,11 +226,11 @@ class IncomingConnection(ABC):
 
     __slots__ = (
         "_address",
+        "_awaited_marker",
         "_connections",
         "_descriptor",
-        "_marker",
+        "_last_zeromq_marker",
         "_public_key",
-        "_waits_for",
         "is_open",
         "node_id",
     )
@@ -238,9 +247,9 @@ class IncomingConnection(ABC):
         self.node_id = ""
         self._public_key = b""
         # This marker was the last to arrive over ZeroMQ.
-        self._marker = 0
+        self._last_zeromq_marker = 0
         # Reading is paused until this marker arrives over ZeroMQ. With 0, no marker is awaited.
-        self._waits_for = 0
+        self._awaited_marker = 0
         connections.opened(self)
 
     def _admit(self, node_id: str, public_key: bytes) -> None:
@@ -258,7 +267,7 @@ class IncomingConnection(ABC):
 
     def recheck(self) -> None:
         """Close the connection if the node is no longer admitted, or has disconnected while reading was paused."""
-        if self._waits_for and has_hung_up(self._descriptor):
+        if self._awaited_marker and has_hung_up(self._descriptor):
             self.end()
         elif self.node_id:
             self._connections.zap.ask(self._public_key, self._address, self._rechecked)
@@ -294,17 +303,17 @@ class IncomingConnection(ABC):
 
     def _wait_for(self, marker: int) -> None:
         """Pause until all frames that the peer has sent over ZeroMQ before this marker have been read."""
-        if self._marker == marker:
+        if self._last_zeromq_marker == marker:
             self.send_caught_up()
         else:
-            self._waits_for = marker
+            self._awaited_marker = marker
             self.pause()
 
     def caught_up(self, marker: int) -> None:
         """Record that all ZeroMQ frames before this marker have been read, and continue if that was awaited."""
-        self._marker = marker
-        if self._waits_for == marker:
-            self._waits_for = 0
+        self._last_zeromq_marker = marker
+        if self._awaited_marker == marker:
+            self._awaited_marker = 0
             self.send_caught_up()
             if self.is_open:
                 self.resume()

@@ -8,6 +8,9 @@ integrity: each process creates its own certificate, which does not prove any id
 used after both sides have proved that they hold the secret keys of their mesh certificates, in hashes that include the
 listener's TLS certificate (``zmesh/security/crypto/handshake.py``). ZeroMQ's ZAP handler must also admit the key, as
 for CURVE, and is asked again regularly. docs/spec/13-tls.md has the wire format and the threat model.
+
+The connecting node is the *dialler*. Frames flow only from the dialler to the listener. A frame may be followed by an
+*attachment*, which is bulk data that is not encoded into the frame.
 """
 
 from __future__ import annotations
@@ -54,9 +57,10 @@ PROTOCOL: Final = b"zmesh tls 1\n"
 WELCOME: Final = b"\x01"
 CAUGHT_UP: Final = b"\x02"
 
-# A frame begins with its length and that of its attachment, followed by both. An empty frame with an attachment of
-# eight bytes is a marker: later frames come after all frames that the dialler has sent over ZeroMQ before the same
-# marker there.
+# On the wire, a frame is: length of the data, length of the attachment, data, attachment.
+#
+# A frame without data has a *marker* as its attachment. A dialler that switches from ZeroMQ to TLS sends the same
+# marker over both. The listener pauses here until it has arrived over ZeroMQ too, which keeps the frames in order.
 _LENGTHS: Final = struct.Struct(">II")
 _LENGTHS_BYTES: Final = _LENGTHS.size
 _pack_lengths = _LENGTHS.pack
@@ -88,7 +92,7 @@ READ_ALL_BYTES: Final = 8 * 1024 * 1024
 # Large data is encrypted in pieces of this size.
 WRITE_BYTES: Final = 128 * 1024
 # A dialler needs only a small read buffer, because the listener's control messages are single bytes.
-LISTENED_BYTES: Final = 1024
+DIALLER_READ_BYTES: Final = 1024
 _NOTHING: Final = memoryview(b"")
 # After this many frames, a connection lets the event loop run its other callbacks.
 FRAMES_PER_TICK: Final = 32
@@ -250,7 +254,7 @@ class TlsStream:
             self._encrypt(data)
             self._send(self._outgoing.read())
 
-    def answer(self) -> None:
+    def send_tls_replies(self) -> None:
         """Send TLS's own answers to received data, such as new keys."""
         if self._outgoing.pending and not self._unsent:
             self._send(self._outgoing.read())
@@ -302,8 +306,8 @@ class TlsStream:
             self._waiting.clear()
 
 
-# A frame has its data, its attachment, and a number that is 0 if no further frame can follow before the next ``fill``.
-Frame = tuple[bytes, bytes | None, int]
+# A frame is (data, attachment, has_more). ``has_more`` is false if no other frame can follow before the next ``fill``.
+Frame = tuple[bytes, bytes | None, bool]
 
 
 def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
@@ -334,7 +338,7 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
         if data_bytes and not attachment_bytes and end == len(unparsed):
             data = unparsed[_LENGTHS_BYTES:]
             unparsed = b""
-            yield data, None, received.pending
+            yield data, None, received.pending > 0
             continue
 
         # Otherwise, read the data and then the attachment. Either may span many TLS records.
@@ -359,7 +363,8 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             # ``getvalue`` would copy the bytes if a view of them still existed.
             view.release()
             parts.append(whole.getvalue())
-        yield parts[0], parts[1] or None, 1
+        data, attachment = parts
+        yield data, attachment or None, True
 
 
 def _check_sizes(data_bytes: int, attachment_bytes: int) -> None:
@@ -377,7 +382,7 @@ def _check_sizes(data_bytes: int, attachment_bytes: int) -> None:
 class _IncomingTls(IncomingConnection):
     """The connection of an admitted node."""
 
-    __slots__ = ("_frames", "_is_behind", "_loop", "_stream")
+    __slots__ = ("_frames", "_is_read_scheduled", "_loop", "_stream")
     transport_name = "tls"
 
     def __init__(
@@ -388,13 +393,13 @@ class _IncomingTls(IncomingConnection):
         self._loop = connections.loop
         self._stream = stream
         self._frames = frames_of(stream)
-        # The connection is behind while ``_continue_reading`` is scheduled to handle unread frames.
-        self._is_behind = False
+        # This flag is set while ``_continue_reading`` is scheduled to handle unread frames.
+        self._is_read_scheduled = False
         self.resume()
 
     def _read(self) -> None:
         """Handle new data in the socket."""
-        if self._is_behind:
+        if self._is_read_scheduled:
             return
         try:
             self._stream.fill()
@@ -407,24 +412,24 @@ class _IncomingTls(IncomingConnection):
             self._continue_reading_soon()
 
     def _continue_reading(self) -> None:
-        self._is_behind = False
+        self._is_read_scheduled = False
         if self._take_frames():
             self._continue_reading_soon()
 
     def _continue_reading_soon(self) -> None:
-        if not self._is_behind:
-            self._is_behind = True
+        if not self._is_read_scheduled:
+            self._is_read_scheduled = True
             self._loop.call_soon(self._continue_reading)
 
     def _take_frames(self) -> bool:
         """Handle some of the frames that were read from the socket. Returns whether there may be more."""
         for count in _FRAMES_OF_TICK:
-            if self._waits_for or not self.is_open:
+            if self._awaited_marker or not self.is_open:
                 return False
             try:
                 frame = next(self._frames)
                 if frame is None:
-                    self._stream.answer()
+                    self._stream.send_tls_replies()
                     return False
             except ProtocolViolation as violation:
                 self._refuse(violation)
@@ -446,13 +451,13 @@ class _IncomingTls(IncomingConnection):
                 self._continue_reading_soon()
                 raise
             if not has_more or is_reading_overdue(count):
-                return bool(has_more)
+                return has_more
         return True
 
     def read_all(self) -> None:
         # The amount is limited, so that a node that never stops sending cannot block the others.
         allowed = READ_ALL_BYTES
-        while self.is_open and not self._waits_for:
+        while self.is_open and not self._awaited_marker:
             if self._take_frames():
                 continue
             if allowed <= 0:
@@ -535,7 +540,7 @@ class TlsListener:
         self._buffer = memoryview(bytearray(READ_BYTES))
         self._context: ListenerContext | None = None
         self._tasks = Tasks(connections.incidents)
-        self._preparing: asyncio.Task[None] | None = None
+        self._context_task: asyncio.Task[None] | None = None
         self._handshakes: dict[asyncio.Task[None], None] = {}
         # This counts the running handshakes by source address.
         self._handshakes_from: Counter[str] = Counter()
@@ -546,11 +551,11 @@ class TlsListener:
 
     def start(self) -> None:
         """Wait for the first connection. Until then, the node needs no certificate, and no memory for its library."""
-        self._loop.add_reader(self._listener.fileno(), self._prepare)
+        self._loop.add_reader(self._listener.fileno(), self._start_making_context)
 
     def close(self) -> None:
         """Stop accepting connections. Connections that were passed on stay open."""
-        for task in (self._preparing, *self._handshakes):
+        for task in (self._context_task, *self._handshakes):
             if task is not None:
                 task.cancel()
         if self._pause is not None:
@@ -560,9 +565,10 @@ class TlsListener:
             direct_descriptors.discard(self._listener.fileno())
             self._listener.close()
 
-    def _prepare(self) -> None:
+    def _start_making_context(self) -> None:
+        """Create the certificate in the background. New connections wait in the kernel's backlog meanwhile."""
         self._loop.remove_reader(self._listener.fileno())
-        self._preparing = self._preparing or self._tasks.supervise("tls listener", self._make_context)
+        self._context_task = self._context_task or self._tasks.supervise("tls listener", self._make_context)
 
     def adopt(self, connection: socket.socket, address: str) -> None:
         """Take a connection that has come through the relay at this address. Safe on any thread."""
@@ -576,8 +582,8 @@ class TlsListener:
         if self._listener.fileno() < 0:
             close_direct(connection)
             return
-        if self._preparing is None:
-            self._prepare()
+        if self._context_task is None:
+            self._start_making_context()
         self._start_handshake(connection, address, is_relayed=True)
 
     async def _make_context(self) -> None:
@@ -590,6 +596,8 @@ class TlsListener:
             self.close()
             return
         self._resume_accepting()
+
+    # -- accepting connections, and their handshakes -------------------------------------------------------------------
 
     def _resume_accepting(self) -> None:
         self._pause = None
@@ -617,8 +625,8 @@ class TlsListener:
 
     def _start_handshake(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
-        is_greedy = self._handshakes_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
-        if len(self._handshakes) >= MAX_HANDSHAKES or is_greedy:
+        is_over_machine_limit = self._handshakes_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
+        if len(self._handshakes) >= MAX_HANDSHAKES or is_over_machine_limit:
             close_direct(connection)
             return
         self._handshakes_from[machine] += 1
@@ -637,11 +645,14 @@ class TlsListener:
 
     async def _handshake(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
         """Do the handshake, and identify the node. No data of frames is read before the node is admitted."""
+        # A relayed connection can arrive while the certificate is still being created.
         try:
-            if self._context is None and self._preparing is not None:
-                await asyncio.wait([self._preparing])
+            if self._context is None and self._context_task is not None:
+                await asyncio.wait([self._context_task])
         finally:
-            if (context := self._context) is None:
+            # There is no context if creating it has failed, or if this task was cancelled during the wait.
+            context = self._context
+            if context is None:
                 close_direct(connection)
         if context is None:
             return
@@ -727,6 +738,7 @@ class TlsConnection:
     def is_about_to_dial(self) -> bool:
         """Whether the event loop has not begun to connect yet. That takes several iterations, which may be slow."""
         try:
+            # The socket's local port is 0 until ``connect`` has been called.
             return self._proxy is None and not self._socket.getsockname()[1]
         except OSError:
             return False
@@ -753,7 +765,7 @@ class TlsConnection:
                     unused = self._socket
                     self._socket = await self._proxy.call(*address)
                     close_direct(unused)
-                buffer = memoryview(bytearray(LISTENED_BYTES))
+                buffer = memoryview(bytearray(DIALLER_READ_BYTES))
                 self._stream = stream = TlsStream(
                     self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
                 )

@@ -1,5 +1,15 @@
 """Passes each incoming record, from a peer or from this node itself, to the component that handles its kind.
 
+A *record* is one numbered message, request, reply or control message. Records arrive in *record groups*, which share a
+header. Their ``Kind`` decides where they go:
+
+    MESSAGE, REQUEST, STREAM, QUEUED   the access check, and then the receiving agent's mailbox
+    REPLY, FAILURE                     the open request that they answer
+    INTERLEAVED                        ``InterleavedDelivery``, because the messages are for several agents
+    CANCEL, CREDIT, WATCH              the request that they refer to (``ABOUT_REQUESTS``), once it is authorized
+    all others                         the component that has called ``register`` for the kind
+
+Each method's ``outbox`` is the send buffer that leads back to the sender's node.
 Components can trust ``outbox.origin.node_id`` as the record's sender, because the connection has authenticated it.
 """
 
@@ -95,6 +105,8 @@ class RecordDispatcher:
         self.register_control(RefusalReport, self.delivery_status.refused)
         self.register_control(AllowanceUpdate, self.full_mailboxes.receive_control)
 
+    # -- dispatching ---------------------------------------------------------------------------------------------------
+
     def deliver(
         self,
         outbox: Outbox,
@@ -114,12 +126,14 @@ class RecordDispatcher:
         # numbers: the first four are MESSAGE, REQUEST, REPLY and FAILURE.
         bypasses_mailbox = kind >= REPLY and kind is not STREAM and kind is not QUEUED
         if bypasses_mailbox:
-            if kind <= FAILURE:
+            is_answer = kind <= FAILURE
+            if is_answer:
                 self.requests.deliver(outbox, record_group, first, timestamp)
                 return 0
             if kind is INTERLEAVED:
                 return self._interleaved.deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if kind in ABOUT_REQUESTS:
+                # If the request still awaits authorization, these records must wait behind it.
                 held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 if held:
                     return held
@@ -145,16 +159,19 @@ class RecordDispatcher:
     ) -> int:
         """Turn authorized records into a batch of messages, and pass it to its mailbox. See ``deliver``."""
         kind = record_group.kind
+        is_message_or_request = kind <= REQUEST
         # When the access check delays a request, it also delays the CANCEL, CREDIT and WATCH records that follow, and
         # later passes them all to this method. Those three kinds have their own handlers, and bypass the mailbox.
-        if kind > REQUEST and kind in ABOUT_REQUESTS:
+        if not is_message_or_request and kind in ABOUT_REQUESTS:
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
+
         mailbox = self.mailboxes.get(record_group.to_agent)
         origin = outbox.origin
         length = len(record_group.payloads)
         if mailbox is None:
-            self._undeliverable.take(outbox, record_group, first)
+            self._undeliverable.drop_for_unknown_agent(outbox, record_group, first)
             return 0
+        # The sender adds ``SEALED`` to the type of a message that is encrypted end to end.
         if record_group.message_type >= SEALED:
             try:
                 record_group.payloads = self._decrypt(origin.node_id, record_group)
@@ -163,8 +180,9 @@ class RecordDispatcher:
                 self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
                 return 0
 
+        # Build the batch. It creates its message objects lazily, as the mailbox takes them.
         make_messages = received_messages
-        if kind > REQUEST:
+        if not is_message_or_request:
             make_messages = queued_messages if kind is QUEUED else stream_messages
         messages = make_messages(record_group, first, timestamp, origin)
         reply_to = outbox if kind is REQUEST or kind is STREAM else None
@@ -229,8 +247,12 @@ class RecordDispatcher:
     def _drop(
         self, _outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        # A node without durable messaging drops durable messages. They are not lost, because the sender keeps them.
-        if record_group.kind <= Kind.DURABLE_ACK:
+        """Drop records for which no component has registered, as on a node without durable messaging.
+
+        Durable records are counted in ``dropped_posted``. They are not lost, because the sender keeps them.
+        """
+        is_durable = record_group.kind <= Kind.DURABLE_ACK
+        if is_durable:
             self._runtime.statistics.dropped_posted += len(record_group.payloads)
         return 0
 

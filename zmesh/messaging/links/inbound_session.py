@@ -6,6 +6,12 @@ their frame, as its *attachment*. An attachment is either one *chunk* of a messa
 
 Each record uses *credit*, a part of the bytes that the peer may have outstanding. A record is *held* while it is queued
 or being handled, and its credit returns to the peer afterwards. ``protocol/session.py`` has the state machines.
+
+Acknowledgements are delayed, so that few of them need a frame of their own. The delay depends on what has arrived:
+
+    ``LONG_ACK_DELAY_S``   requests, replies or shared state, because an outgoing frame will probably follow soon
+    ``SHARED_ACK_S``       a steady stream of small frames of messages, which then *share* one acknowledgement
+    ``ACK_DELAY_S``        anything else; this delay is the shortest
 """
 
 from __future__ import annotations
@@ -61,7 +67,7 @@ class SessionOwner(Protocol):
     runtime: NodeRuntime
     dispatcher: RecordDispatcher
     by_node: dict[str, Any]
-    sharing_acks: dict[str, None]
+    sharing_acks: dict[str, None]  # These peers accept one acknowledgement for several frames.
 
     def settle_later(self, link: Any) -> None: ...
 
@@ -102,6 +108,8 @@ class InboundSession:
         # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
         self._shares_acks_until = -inf
 
+    # -- delivery and credit -------------------------------------------------------------------------------------------
+
     def receive_records(  # noqa: C901  # Splitting this hot path would add calls.
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
     ) -> bool:
@@ -130,32 +138,37 @@ class InboundSession:
             if record_group.kind in LONG_ACK_KINDS:
                 ack_delay_s = LONG_ACK_DELAY_S
             elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
-                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
+                continues_stream = now < self._shares_acks_until
+                if continues_stream and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
                     ack_delay_s = held_ack_delay_s = SHARED_ACK_S
                 self._shares_acks_until = now + SHARED_ACK_S
         else:
             count = sum([len(group.payloads) for group in record_groups])
 
+        # Drop the frame unless it is the next one in order.
         state = self.state
         verdict = state.receive(now, frame.first, count, size, ack_delay_s)
         if verdict is not DELIVER:
             self._count_dropped(verdict)
             return False
 
-        # A record counts against the sender's credit until it is handled. Estimate its size as the frame's average.
+        # Deliver the records. ``consumed`` returns the frame's credit, except for the records that are still held.
+        # ``credit_bytes`` is the credit of one record, estimated as the frame's average.
         credit_bytes = size // count
         if part is not None:
-            held_bytes = self._deliver_part(frame, credit_bytes, attachment or b"", outbox)
+            held_bytes = self._deliver_chunk(frame, credit_bytes, attachment or b"", outbox)
             state.consumed(now, size - held_bytes)
             return True
         if len(record_groups) > 1 or frame.age_ms:
+            # Several groups must be sorted by urgency, and the records of a delayed frame may have expired.
             held_bytes = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
         elif record_group.kind is STATE:
-            # These records are never held. If an answer leaves during the delivery, it also returns their credit.
+            # Shared-state records are never held. Return their credit first, so that an immediate answer carries it.
             state.consumed(now, size, ack_delay_s)
             self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
             return True
         else:
+            # The usual frame has one group. ``_deliver`` returns how many of its records are held.
             held_bytes = credit_bytes * self._deliver(
                 outbox, record_group, frame.first, frame.timestamp, credit_bytes, self
             )
@@ -178,9 +191,9 @@ class InboundSession:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
             # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
-            has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
+            is_answer = REPLY <= record_group.kind <= FAILURE
             age_ms = 0
-            if has_ttl:
+            if record_group.ttl_ms and not is_answer:
                 age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
             if age_ms:
                 is_alive = self.reduce_ttl_or_drop(age_ms, record_group, first, outbox)
@@ -188,6 +201,55 @@ class InboundSession:
                     continue
             held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
         return held
+
+    def reduce_ttl_or_drop(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
+        """Subtract ``age_ms`` from the records' TTL, if they have one. Returns whether they may still be delivered.
+
+        Records whose TTL is used up are recorded as lost.
+        """
+        ttl_ms = record_group.ttl_ms
+        if not ttl_ms:  # The records never expire.
+            return True
+        if age_ms < ttl_ms:
+            record_group.ttl_ms = ttl_ms - age_ms
+            return True
+
+        self._runtime.losses.record(
+            LossCause.EXPIRED,
+            outbox.origin.id_prefix,
+            first,
+            record_count(record_group),
+            detail=(
+                f"the message's TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's "
+                "queue"
+            ),
+            from_node=self._node_id,
+            from_agent=record_group.from_agent,
+            to_agent=record_group.to_agent,
+            ids=record_group.ids or (),
+        )
+        return False
+
+    def release(self, size: int) -> None:
+        """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
+        now = self._runtime.clock()
+        state = self.state
+        # The next acknowledgement carries the credit. Within a stream, it can wait unless the peer is running short.
+        has_spare_credit = state.received_bytes - state.consumed_bytes < state.window // 2
+        may_delay_ack = has_spare_credit and now < self._shares_acks_until
+        state.consumed(now, size, SHARED_ACK_S if may_delay_ack else ACK_DELAY_S)
+        link = self._table.by_node.get(self._node_id)
+        if link is not None and link.inbound is self:
+            self._table.settle_later(link)
+
+    def _count_dropped(self, verdict: Verdict) -> None:
+        statistics = self._runtime.statistics
+        if verdict is Verdict.DUPLICATE:
+            statistics.dropped_duplicate += 1
+        else:
+            statistics.dropped_gap += 1
+
+    # -- large payloads ------------------------------------------------------------------------------------------------
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
         """Split ``attachment`` into payloads, and assign them to the frame's records. Raises ``ProtocolViolation``."""
@@ -242,58 +304,16 @@ class InboundSession:
             and record_group.message_type < SEALED
         )
 
-    def reduce_ttl_or_drop(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
-        """Subtract ``age_ms`` from the records' TTL, if they have one. Returns whether they may still be delivered.
-
-        Records whose TTL is used up are recorded as lost.
-        """
-        ttl_ms = record_group.ttl_ms
-        if not ttl_ms:  # The records never expire.
-            return True
-        if age_ms < ttl_ms:
-            record_group.ttl_ms = ttl_ms - age_ms
-            return True
-
-        self._runtime.losses.record(
-            LossCause.EXPIRED,
-            outbox.origin.id_prefix,
-            first,
-            record_count(record_group),
-            detail=(
-                f"the message's TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's "
-                "queue"
-            ),
-            from_node=self._node_id,
-            from_agent=record_group.from_agent,
-            to_agent=record_group.to_agent,
-            ids=record_group.ids or (),
-        )
-        return False
-
-    def release(self, size: int) -> None:
-        """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
-        now = self._runtime.clock()
-        state = self.state
-        has_spare_credit = state.received_bytes - state.consumed_bytes < state.window // 2
-        is_shared = has_spare_credit and now < self._shares_acks_until
-        state.consumed(now, size, SHARED_ACK_S if is_shared else ACK_DELAY_S)
-        link = self._table.by_node.get(self._node_id)
-        if link is not None and link.inbound is self:
-            self._table.settle_later(link)
-
-    def _count_dropped(self, verdict: Verdict) -> None:
-        statistics = self._runtime.statistics
-        if verdict is Verdict.DUPLICATE:
-            statistics.dropped_duplicate += 1
-        else:
-            statistics.dropped_gap += 1
-
-    def _deliver_part(
+    def _deliver_chunk(
         self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
     ) -> int:
         """Store one chunk of a large message, and deliver the message if it is complete.
 
-        Returns how many more bytes of the sender's credit must stay reserved. A negative number releases credit.
+        Each chunk returns its credit on arrival, or a message larger than the window could never be completed. The
+        complete message then counts against the credit in full, until it is handled.
+
+        Returns the change in held bytes that the caller must still apply. For example, the last of three 1 MiB chunks
+        charges the earlier 2 MiB again. The result is 1 MiB if the message is held, or -2 MiB if it is already handled.
         """
         record_group = frame.record_groups[0]
         total, offset = record_group.part or (0, 0)
@@ -306,9 +326,9 @@ class InboundSession:
         if not self._wants_views(record_group, payload):
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
-        # The whole message must count against the sender's credit until it is handled. The credit for the earlier
-        # chunks was released when they arrived, so reserve it again. This must precede the delivery, because the
-        # recipient may release the credit immediately.
+
+        # Charge the earlier chunks by consuming a negative size. This must precede the delivery, because the recipient
+        # may release the credit immediately.
         earlier_bytes = max(0, len(payload) - credit_bytes)
         if earlier_bytes:
             self.state.consumed(self._runtime.clock(), -earlier_bytes)

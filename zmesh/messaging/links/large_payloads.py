@@ -2,8 +2,18 @@
 
 To avoid a copy, such a payload is not encoded into its frame. It follows as a separate buffer, the *attachment*.
 
+A payload is sent in one of three ways:
+
+- Normally, it gets a frame of its own.
+- In a *burst*, a rapid series of large payloads, several share one attachment, which is called a *bundle*.
+- Above ``whole_bytes``, it is split into *chunks* with a frame each, so that urgent messages can pass between them.
+  Congestion control sets ``whole_bytes`` and ``chunk_bytes`` from the speed of the network path.
+
 Senders wait until the link has *room*: both credit from the receiver, and space in the congestion window. A *label* is
 a message id and a timestamp that the user chose, and a *correlation* is the number of the request that is answered.
+
+The outbox's ``budget`` is the room that is left in its current frame. A waiting sender has a *ticket*, its position in
+the queue for room. ``mailbox`` is always the id of the receiving agent, or None for an answer.
 """
 
 from __future__ import annotations
@@ -23,21 +33,21 @@ from zmesh.messaging.waiters import PriorityLock
 from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)
-# This is the target size of a frame that carries several large payloads. Copying payloads into one frame is cheaper
-# than sending a frame for each. Keep the size small enough that the shared-memory transport's buffers can hold as many
-# such frames as the default credit window allows in flight.
-BURST_FRAME_BYTES: Final = 640 * 1024
-# During a burst, large payloads up to this size share a frame instead of being sent one by one. A burst begins after
-# ``BURST_AFTER`` large payloads that are at most ``BURST_GAP_S`` apart.
-BUNDLED_BYTES: Final = 512 * 1024
-# This is the hard size limit of a *bundle*: the large payloads that share a frame. A bundle that is just below
-# ``BURST_FRAME_BYTES`` can still take one more payload.
-MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
-# This replaces ``BURST_FRAME_BYTES`` if the peer is on this machine. Larger frames are faster through shared memory,
-# but bring no gain over an encrypted connection.
-LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
+
+# A burst begins after this many large payloads that are at most ``BURST_GAP_S`` apart.
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
+# Only payloads up to this size are bundled. Copying them into one frame is cheaper than sending a frame for each.
+BUNDLED_BYTES: Final = 512 * 1024
+# A bundle is sent when it reaches this size. The shared-memory transport must be able to hold as many such frames as
+# the default credit window allows in flight.
+BURST_FRAME_BYTES: Final = 640 * 1024
+# A bundle for a peer on this machine may grow to this size instead. Larger frames are faster through shared memory, but
+# bring no gain over an encrypted connection.
+LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
+# No bundle exceeds this size: one that is just below ``BURST_FRAME_BYTES`` can still take one more payload.
+MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
+
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
@@ -68,9 +78,8 @@ class FrameOutbox(Outbox):
 class LargePayloadSender:
     """Decides how each large payload of one link is framed.
 
-    A payload normally gets a frame of its own. In a burst, several payloads share a frame as a *bundle*. A payload that
-    would occupy the network path for too long is split into *chunks*. The receiver reassembles one message at a time,
-    so a sender holds ``chunk_lock`` from its first chunk to its last.
+    Start reading at ``send``. The receiver reassembles one message at a time, so a sender holds ``chunk_lock`` from its
+    first chunk to its last.
     """
 
     def __init__(
@@ -97,7 +106,10 @@ class LargePayloadSender:
     def set_peer_takes_bundles(self, takes_bundles: bool) -> None:
         self.peer_takes_bundles = takes_bundles
         if not takes_bundles:
+            # No record has the number 0, so no further payload can join the current bundle.
             self._next_bundled = 0
+
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     async def wait_for_room(
         self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
@@ -111,6 +123,8 @@ class LargePayloadSender:
         ticket = self._outbox.new_ticket()
         await self._outbox.wait_in_turn(size, priority, mailbox, ticket)
         if (priority, mailbox) in self._lock_waiters:
+            # An earlier message to this mailbox still waits for the chunk lock, so queue up behind it. Its chunks may
+            # use up the room, which makes a second wait necessary.
             await self._enter_chunk_lock(priority, mailbox)
             try:
                 await self._outbox.wait_in_turn(size, priority, None, ticket)
@@ -132,6 +146,16 @@ class LargePayloadSender:
             await self.wait_for_room(len(payload), route.priority, route.mailbox)
             self._update_remaining_ttl(route, expires_at)
         return self._send_whole(route, payload, correlation, label)
+
+    def send_now(self, route: Route, payload: bytes, correlation: int) -> None:
+        """Send a payload in one piece, without waiting for room."""
+        if len(payload) <= INLINE_BYTES:
+            self._outbox.append(route, payload, correlation)
+        elif not self.add_to_bundle(route, payload, correlation):
+            self._count_burst()
+            self._send_whole(route, payload, correlation, None)
+
+    # -- bursts and bundles --------------------------------------------------------------------------------------------
 
     def _count_burst(self) -> None:
         """Update the length of the current burst for another large payload."""
@@ -169,6 +193,7 @@ class LargePayloadSender:
         Returns the payload's record number. Returns 0 if no burst is in progress, or if the payload does not fit.
         """
         outbox = self._outbox
+        # Another component may have records that must precede the next one: see ``Outbox.set_preamble``.
         if outbox.preamble is not None:
             outbox.send_preamble()
         number = outbox.next_record
@@ -178,7 +203,7 @@ class LargePayloadSender:
         if not continues_burst or outbox.budget <= 0:
             return 0
         is_too_large = size > BUNDLED_BYTES or size > self._congestion.whole_bytes
-        pending_bytes = outbox.budget_base - outbox.budget
+        pending_bytes = outbox.budget_base - outbox.budget  # This inlines ``outbox.pending_bytes``.
         if is_too_large or pending_bytes + size > MAX_BUNDLE_BYTES:
             return 0
 
@@ -208,13 +233,7 @@ class LargePayloadSender:
             self._outbox.update_budget()
         return self._outbox.budget > 0
 
-    def send_now(self, route: Route, payload: bytes, correlation: int) -> None:
-        """Send a payload in one piece, without waiting for room."""
-        if len(payload) <= INLINE_BYTES:
-            self._outbox.append(route, payload, correlation)
-        elif not self.add_to_bundle(route, payload, correlation):
-            self._count_burst()
-            self._send_whole(route, payload, correlation, None)
+    # -- chunks --------------------------------------------------------------------------------------------------------
 
     async def send_chunks(
         self, route: Route, payload: bytes, correlation: int | None, label: Label | None, priority: int
@@ -226,6 +245,7 @@ class LargePayloadSender:
         # The ticket is this sender's position in the queue for room. Reusing it keeps that position for each chunk.
         ticket = self._outbox.new_ticket()
         await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
+        # Chunks may be unnecessary after all, for example because the congestion window has grown during the wait.
         if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self._lock_waiters:
             self._update_remaining_ttl(route, expires_at)
             return self.send_chunk(route, view, 0, total, correlation, label)
@@ -322,6 +342,8 @@ class LargePayloadSender:
         record_group = with_encoding(record_group, route.encoding)
         if route.is_job_work:
             record_group = of_job(record_group)
+
+        # Send all earlier records first, because frames must leave in the order of their record numbers.
         attachment = view[offset:end]
         if self._outbox.preamble is not None:
             self._outbox.send_preamble()
@@ -330,10 +352,12 @@ class LargePayloadSender:
         self._outbox.next_record = number + 1
         # Chunks are small while the congestion window is small. The window grows only when acknowledgements arrive, so
         # ask the peer to acknowledge a small chunk immediately.
-        is_measured = end < len(view) and len(attachment) < ATTACHMENT_BYTES
-        header = self._outbox.encode_frame(number, [record_group], FLAG_ACK_NOW if is_measured else 0)
+        wants_prompt_ack = end < len(view) and len(attachment) < ATTACHMENT_BYTES
+        header = self._outbox.encode_frame(number, [record_group], FLAG_ACK_NOW if wants_prompt_ack else 0)
         self._outbox.commit_frame(1, len(header) + len(attachment), (header, attachment))
         return number
+
+    # -- TTLs and closing ----------------------------------------------------------------------------------------------
 
     def _expiry_of(self, route: Route) -> float | None:
         # Replies have no TTL. They reuse the field ``ttl_ms`` to report the load of the replying agent.

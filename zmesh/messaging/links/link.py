@@ -10,6 +10,14 @@ zmesh's own control records are exempt from both limits.
 
 A *session* is the numbered stream of records in one direction. A *bare* frame has no records, and carries only an
 acknowledgement or control data. A *bundle* is one buffer with several large payloads (``large_payloads.py``).
+
+A link is an ``Outbox``. Senders check only its ``budget``, the bytes that they may append without flushing or waiting::
+
+    budget_base = min(credit left, congestion window left, frame_bytes)
+    budget = budget_base - bytes appended since the last flush
+
+To *settle* a link is to send its pending records and any acknowledgement that is due. A link is *released* when its
+user expects no more traffic, so that its connection can close without waiting for the idle timeout.
 """
 
 from __future__ import annotations
@@ -271,9 +279,11 @@ class Link(FrameOutbox):
             self.frame_bytes = self._normal_frame_bytes
         self.commit_frame(count, len(data), (data,))
 
+    # Unlike the local outbox, a link can flush within the sender's own call.
     flush_soonest = flush
 
     def flush_later(self) -> None:
+        """Let the pacer choose when to flush. It uses the next two methods for that (see ``PacedQueue``)."""
         if not self.pace.is_scheduled:
             self._table.pacer.flush_later(self)
 
@@ -306,10 +316,13 @@ class Link(FrameOutbox):
                 # The frame will be sent later, once the connection is up.
                 self.connection.open()
         finally:
+            # Keep the frame for resending, even after an exception, because its records already have their numbers.
             self.connection.last_used = now = self._clock()
             sending = self.sending
             first = sending.next_record
             sending.commit(now, count, size, parts)
+
+        # The records count as sent only if all earlier ones have left too.
         if is_sent and first == self.sent_below:
             self.sent_below = first + count
             if self._sent_waiters.waiting:
@@ -318,6 +331,7 @@ class Link(FrameOutbox):
         statistics.messages_sent += count
         statistics.frames_sent += 1
         statistics.bytes_sent += size
+
         # This hot path inlines ``update_budget``.
         if self._is_budget_open:
             room = sending.limit - sending.sent_bytes
@@ -362,8 +376,10 @@ class Link(FrameOutbox):
         room = min(self.sending.room_bytes, self.sending.path_room_bytes) - self.pending_bytes
         if room <= 0 and not self._reserve.admits_any(waiters, room):
             return
-        heads = filter(None, map(waiters.first, PRIORITIES))
-        is_ordered = self._large.chunk_lock.is_taken or any(head.mailbox is not None for head in heads)
+
+        # Order matters while a message is being sent in chunks, or if a waiting message is for an agent's mailbox.
+        first_waiters = filter(None, map(waiters.first, PRIORITIES))
+        is_ordered = self._large.chunk_lock.is_taken or any(waiter.mailbox is not None for waiter in first_waiters)
         # The event loop then runs three things in this order: ``_open_budget``, the woken senders, and ``_end_waking``.
         if is_ordered:
             self._call_soon(self._open_budget)
@@ -555,10 +571,13 @@ class Link(FrameOutbox):
     def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
         """Process a frame, which must belong to the peer's current session. Send the handlers' immediate replies.
 
+        A frame brings the peer's records, and also acknowledges this node's records. The records are normally delivered
+        first, because a caller may be waiting for them, and the acknowledgement is processed last.
+
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
         # The frame's acknowledgement and credit limit count only if they refer to this link's outgoing session.
-        is_for_session = frame.receiver_session == self.session
+        acks_this_session = frame.receiver_session == self.session
         record_groups = frame.record_groups
         has_only_records = (
             record_groups
@@ -569,12 +588,13 @@ class Link(FrameOutbox):
         )
         has_only_replies = has_only_records and record_groups[0].kind is REPLY and len(record_groups) == 1
 
-        if is_for_session and frame.flags & FLAG_REWIND:
+        if acks_this_session and frame.flags & FLAG_REWIND:
+            # The peer has missed records. Resend them before the handlers can add new ones.
             self._receive_ack(now, frame.ack, frame.limit, frame.timestamp, rewind=True)
             if self.closed is not None:
                 # ``_receive_ack`` has replaced this link. The peer will resend these records to the new link.
                 return True
-        elif has_only_replies and is_for_session and frame.ack == self.sending.next_record:
+        elif has_only_replies and acks_this_session and frame.ack == self.sending.next_record:
             # Replies take a fast path. Wake the tasks that await the replies, and let those tasks run before the link's
             # bookkeeping. If a task sends another request, that request also acknowledges this frame.
             self.inbound.receive_records(now, frame, size, attachment, self)
@@ -583,6 +603,7 @@ class Link(FrameOutbox):
 
         # Keep the handlers from scheduling a flush when they send. The call to ``settle`` below flushes anyway.
         self._flush_scheduled = True
+        # The pacer may be holding back the records so far, to fill a frame. Only newer ones then cause a flush.
         coalesced_below = self.next_record if self.pace.is_coalescing else 0
         try:
             if has_only_records:
@@ -597,7 +618,7 @@ class Link(FrameOutbox):
             # The frame had a single record, which has no answer yet. That answer will be flushed at once.
             self._lone_request = frame.first
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
-        if is_for_session and has_changed and self.closed is None:
+        if acks_this_session and has_changed and self.closed is None:
             self._receive_ack(now, frame.ack, frame.limit, frame.timestamp)
         return is_settled
 
@@ -621,8 +642,9 @@ class Link(FrameOutbox):
         # and get frames that it cannot read.
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
-            if (frame.bundle is not None) != self._large.peer_takes_bundles:
-                self._large.set_peer_takes_bundles(frame.bundle is not None)
+            takes_bundles = frame.bundle is not None  # The peer announces this with an empty list.
+            if takes_bundles != self._large.peer_takes_bundles:
+                self._large.set_peer_takes_bundles(takes_bundles)
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:
@@ -644,7 +666,7 @@ class Link(FrameOutbox):
         sending = self.sending
         # Congestion control measures the delay of some frames, and only their acknowledgements can resize the window.
         # Check for such frames now, before ``sending.receive`` removes them.
-        measured = len(self._congestion.measured)
+        timed_frames = len(self._congestion.measured)
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
@@ -653,7 +675,7 @@ class Link(FrameOutbox):
                 return
         if self._ack_waiters.waiting:
             self._ack_waiters.acknowledge(ack)
-        if measured or self.waiters.length:
+        if timed_frames or self.waiters.length:
             self._update_room()
         elif self._is_budget_open:
             # This hot path inlines ``update_budget``.
@@ -742,7 +764,7 @@ class Link(FrameOutbox):
         self._timers.wake()
 
     def renew_release(self) -> None:
-        """Repeat the last ``release``, which incoming records have cancelled, unless this node has sent one since."""
+        """Keep the link released although a record has arrived. Does nothing if this node has sent records since."""
         next_record_at_release, _ = self._released_at
         if next_record_at_release == self.next_record:
             self.release()
@@ -787,6 +809,7 @@ class Link(FrameOutbox):
         check_refused(self, number)
 
     def want_ack(self) -> None:
+        """Ask for a prompt acknowledgement of the next frame, if the peer might otherwise wait for further frames."""
         if self.node_id in self._table.sharing_acks:
             self._ack_wanted = True
 

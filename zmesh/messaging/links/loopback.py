@@ -3,6 +3,9 @@
 Local messages have flow control too. An agent *holds* the bytes of its messages while they wait in its mailbox or are
 being handled. When all agents together hold ``LOCAL_WINDOW_BYTES``, the *window* is full, and senders wait. A message
 for a *lightly loaded* agent may still pass, so that a slow agent does not block the others.
+
+The inherited ``budget_base`` is the free part of the window, capped at one frame's size, and ``budget`` is that minus
+the messages that await delivery. A ``mailbox`` argument is the id of the receiving agent, or None for an answer.
 """
 
 from __future__ import annotations
@@ -68,6 +71,8 @@ class LocalOutbox(Outbox):
         self._receipts = AckWaiters(runtime.loop)
         runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
+    # -- delivery ------------------------------------------------------------------------------------------------------
+
     def flush_soonest(self) -> None:
         """Deliver in the next tick of the loop: a handler must not run inside its sender's call."""
         self.schedule_flush()
@@ -104,58 +109,20 @@ class LocalOutbox(Outbox):
             held = self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account)
             if held:
                 self._add_held_bytes(account, credit_bytes * held)
-        # Reset the pending bytes, and then subtract what handlers and backlogs still hold.
+
+        # ``refill`` marks the outbox as empty. ``update_credit`` then sets the actual room, and wakes waiting senders.
         self.refill(LOCAL_WINDOW_BYTES)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
         self._receipts.acknowledge(self._dispatched)
         if self._waiting_for:
             self._wake_senders_to_light_agents()
 
-    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
-        """Whether a message may skip the wait, because only other agents hold the window.
-
-        A new sender does not overtake those that wait for the same agent.
-        """
-        is_next = is_woken or self._waiting_for[mailbox] == 1
-        if not (is_next and self._is_lightly_loaded(mailbox)):
-            return False
-        is_window_full = self.budget_base <= 0
-        return is_window_full and self.pending_bytes < FRAME_BYTES
-
-    def _is_lightly_loaded(self, agent_id: int | None) -> bool:
-        if agent_id is None:
-            return False
-        account = self._accounts.get(agent_id)
-        return account is None or account.size < LIGHT_LOAD_BYTES
-
-    def _handle_timeout(self, now: float) -> float:
-        self._wake_senders_to_light_agents()
-        return now if self._waiting_for else inf
-
-    def _wake_senders_to_light_agents(self) -> None:
-        """While the window is full, wake the senders to lightly loaded agents, for up to one frame of messages."""
-        if self.budget_base > 0 or not self.waiters:
-            return
-        lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
-        lightly_loaded.difference_update(self.full_mailboxes)
-        room = FRAME_BYTES - self.pending_bytes
-        passing = []
-        if not lightly_loaded:
-            return
-        for waiter in self.waiters:
-            if room <= 0:
-                break
-            if waiter.mailbox in lightly_loaded and not waiter.is_over():
-                passing.append(waiter)
-                room -= waiter.size + RECORD_OVERHEAD_BYTES
-        for waiter in passing:
-            self.waiters.discard(waiter.priority, waiter)
-            waiter.future.set_result(None)
-
     @property
     def unacknowledged(self) -> int:
         """Records that the next tick of the loop delivers."""
         return self.next_record - self._dispatched
+
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         """Add an answer of any size up to ``max_message_bytes``."""
@@ -177,16 +144,18 @@ class LocalOutbox(Outbox):
     ) -> None:
         """Wait until there is room for a message of ``size`` bytes.
 
-        A handler may send one message without room, because its own agent may hold the missing credit. Before the
-        handler sends a further non-urgent message without room, it waits until the previous one has been handled.
+        A handler must not simply wait, because its own agent may be what fills the window. It may therefore *overdraw*
+        the window by one message. Before it overdraws again, it waits until that message has been handled. Urgent
+        messages skip this wait.
         """
-        # In a handler, this is the number of the last message that it has sent without room, or 0 if there is none.
         last_overdrawn = OVERDRAWN.get()
         if self.budget > 0:
             return
-        if last_overdrawn is None:  # The caller is no handler.
+        if last_overdrawn is None:  # The variable is set only in handlers.
             await self._wait_in_queue(size, priority, mailbox)
             return
+
+        # ``last_overdrawn`` is the number of this handler's last message without room, or 0 if this is its first.
         self.check_open()
         if last_overdrawn and priority < HIGH:
             with suppress(MessageFailed):
@@ -210,6 +179,8 @@ class LocalOutbox(Outbox):
         """Add an item at once. The stream has its own credit, and its request may hold all the room there is."""
         self.check_open()
         self.append(route, payload, correlation)
+
+    # -- receipts ------------------------------------------------------------------------------------------------------
 
     def is_acknowledged(self, number: int) -> bool:
         """Whether the record has been delivered to its agent."""
@@ -258,6 +229,51 @@ class LocalOutbox(Outbox):
     def received_below(self) -> int:
         """All records numbered below this have been delivered."""
         return self._dispatched
+
+    # -- flow control --------------------------------------------------------------------------------------------------
+
+    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
+        """Whether a message to a lightly loaded agent may be sent although other agents have filled the window.
+
+        ``wait_in_turn`` asks this when there is no budget. If the window is not full, the answer is no, because the
+        next delivery renews the budget anyway. ``is_woken`` says that the caller has already waited for its turn.
+        """
+        # A new sender must not overtake others that wait for the same agent. The count includes the caller itself.
+        is_next = is_woken or self._waiting_for[mailbox] == 1
+        if not (is_next and self._is_lightly_loaded(mailbox)):
+            return False
+        is_window_full = self.budget_base <= 0
+        return is_window_full and self.pending_bytes < FRAME_BYTES
+
+    def _is_lightly_loaded(self, agent_id: int | None) -> bool:
+        if agent_id is None:
+            return False
+        account = self._accounts.get(agent_id)
+        return account is None or account.size < LIGHT_LOAD_BYTES
+
+    def _handle_timeout(self, now: float) -> float:
+        self._wake_senders_to_light_agents()
+        return now if self._waiting_for else inf
+
+    def _wake_senders_to_light_agents(self) -> None:
+        """While the window is full, wake the senders to lightly loaded agents, for up to one frame of messages."""
+        if self.budget_base > 0 or not self.waiters:
+            return
+        lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
+        lightly_loaded.difference_update(self.full_mailboxes)
+        room = FRAME_BYTES - self.pending_bytes
+        passing = []
+        if not lightly_loaded:
+            return
+        for waiter in self.waiters:
+            if room <= 0:
+                break
+            if waiter.mailbox in lightly_loaded and not waiter.is_over():
+                passing.append(waiter)
+                room -= waiter.size + RECORD_OVERHEAD_BYTES
+        for waiter in passing:
+            self.waiters.discard(waiter.priority, waiter)
+            waiter.future.set_result(None)
 
     def credit_wanted(self) -> None:
         """Do nothing: the next delivery makes room, or the handlers that hold messages do."""

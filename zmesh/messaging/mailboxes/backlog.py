@@ -1,8 +1,14 @@
 """The messages that wait in a mailbox, and the limits on the memory and credit that they use.
 
-A received message *holds credit*: it counts against the flow control window of its link, which all agents of this node
-share. A waiting message can instead be *buffered*: its credit returns to the sender early, and ``BufferedBytes`` counts
-its memory. A sender is *held* once a full mailbox has told it to pause its messages for that agent.
+A peer may send only one *window* of bytes before this node returns *credit*. All agents of this node share that window,
+so the messages of one slow agent could block all others. Two mechanisms prevent that:
+
+- *Buffering.* A message normally holds its credit until it is handled. When it has to wait, its credit is returned
+  early, and ``BufferedBytes`` counts its memory instead.
+- *Pausing.* A full mailbox tells its senders to pause their messages for this agent only. ``MailboxBackpressure``
+  decides that, and calls such a sender *held*. As the mailbox drains, each gets an *allowance* of further messages.
+
+Messages wait in *batches*, as they arrived. A batch has ``left`` messages, each of which uses ``credit_bytes``.
 """
 
 from __future__ import annotations
@@ -77,6 +83,8 @@ class Backlog:
     def queued_bytes(self) -> int:
         return self._pressure.queued_bytes
 
+    # -- adding messages -----------------------------------------------------------------------------------------------
+
     def put(self, batch: Batch) -> int:
         """Add a batch. Returns how many of its messages hold credit from now on."""
         batch.agent_id = self._agent_id
@@ -86,28 +94,25 @@ class Backlog:
             return batch.left
         # ``source`` leads to the sender that may be told to pause. A mailbox that drops messages pauses nobody.
         source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
-        # Notifying senders may buffer the queued batches, so the new batch is queued afterwards.
-        self._notify_senders(
-            self._pressure.arrived(
-                source,
-                batch.left,
-                batch.left * batch.credit_bytes,
-                batch.priority,
-                is_crowded=self._buffered_bytes.is_crowded(batch.credit_window),
-            )
-        )
+        size = batch.left * batch.credit_bytes
+        is_crowded = self._buffered_bytes.is_crowded(batch.credit_window)
+        updates = self._pressure.arrived(source, batch.left, size, batch.priority, is_crowded=is_crowded)
+        # Pausing a sender buffers its queued batches. The new batch is buffered below, so it is queued only afterwards.
+        self._notify_senders(updates)
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
             self._drop_excess(batch)
-        # Return the credit early if other agents need it: on a link, or if the sender is paused for this agent.
+
+        # Buffer the batch if other agents need its credit: it came from a peer, or its sender is paused for this agent.
         if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
-            batch.is_buffered = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes) > 0
+            buffer_room = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes)
+            batch.is_buffered = buffer_room > 0
         return 0 if batch.is_buffered else batch.left
 
     def put_back(self, batch: Batch) -> None:
-        """Queue the rest of a batch as a batch of its own, because all handlers are busy.
+        """Queue the unstarted messages of a batch at the front, because no further handler may start now.
 
-        The rest may be buffered or dropped. The messages that are being handled keep the credit that they hold.
+        They become a separate batch, so that buffering or dropping them does not affect the messages being handled.
         """
         if not batch.count_left():
             return
@@ -121,7 +126,7 @@ class Backlog:
             self._buffered_bytes.move(remainder)
 
     def apply_limit(self, batch: Batch) -> None:
-        """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
+        """Drop messages, or make their sender wait, if ``put_back`` has just filled the mailbox."""
         if self._overflow is not BLOCK:
             self._drop_excess(None)
         elif batch.origin is not None and not batch.is_durable:
@@ -132,6 +137,8 @@ class Backlog:
         """Count messages that went straight to handlers, and tell held senders how much more they may send."""
         if batch.origin is not None and batch.origin.outbox is not None:
             self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
+
+    # -- removing messages ---------------------------------------------------------------------------------------------
 
     def take(self) -> Batch:
         """Take the next batch, which keeps its credit, and counts against the limit until ``stop_counting``."""
@@ -172,6 +179,8 @@ class Backlog:
         if updates := self._pressure.departed(1, batch.credit_bytes, batch.priority):
             self._notify_senders(updates)
 
+    # -- accounting for removed messages -------------------------------------------------------------------------------
+
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
         if count and not batch.is_durable:
@@ -189,6 +198,8 @@ class Backlog:
         self.return_credit(batch, count)
         self.stop_counting(batch, count)
 
+    # -- expiry, readiness, policy and closing -------------------------------------------------------------------------
+
     def drop_unwanted(self, now: float) -> None:
         """Drop the batches that have expired, or whose requests nobody waits for. Durable messages stay."""
         candidates = (batch for batch in self._queue if batch.deadline is not None or batch.reply_to is not None)
@@ -200,7 +211,8 @@ class Backlog:
                 self._reporter.expired(batch)
             else:
                 for message in batch.messages:
-                    self._reporter.admit(batch, message, now)  # ``admit`` rejects and reports each message.
+                    # The request was cancelled, so this admission check fails, and reports the loss.
+                    self._reporter.admit(batch, message, now)
             self.release(batch, count)
 
     def call_when_ready(self, callback: Callable[[], None]) -> None:
@@ -240,6 +252,8 @@ class Backlog:
         for batch in self._queue:
             self._waiting.remove(batch)
         return self._queue.clear()
+
+    # -- a full mailbox ------------------------------------------------------------------------------------------------
 
     def _notify_senders(self, updates: list[SenderAllowance[Outbox]]) -> None:
         for update in updates:
@@ -300,16 +314,15 @@ class MailboxLimits:
 class BufferedBytes:
     """Counts messages that wait in mailboxes without using credit: up to ``BUFFERED_WINDOWS`` for each link.
 
-    If queued messages kept their credit, one full mailbox would exhaust a link's credit and starve the other agents. A
-    second instance, ``in_flight``, counts the messages of suspended handlers. So a peer can make this node hold nine
-    windows: one by credit, and four in each instance.
+    A node has two instances: ``buffered_bytes`` for waiting messages, and ``in_flight`` for the messages of suspended
+    handlers. Together with the credit itself, they limit the memory for one peer to 4 + 4 + 1 windows.
     """
 
     def __init__(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self._limit = BUFFERED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
-        self.by_window: dict[CreditWindow, int] = {}
-        self._held_credit: dict[CreditWindow, int] = {}
+        self.by_window: dict[CreditWindow, int] = {}  # Each link has this many bytes in the buffer.
+        self._held_credit: dict[CreditWindow, int] = {}  # This many bytes did not fit, and still hold credit.
 
     def reserve(self, credit_window: CreditWindow, size: int) -> int:
         """Count ``size`` more bytes as buffered, unless the link's buffer is full.
@@ -331,9 +344,10 @@ class BufferedBytes:
             self._held_credit[credit_window] = held
 
     def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
-        """Whether the buffer is full, and ``size`` exceeds a quarter of the remaining credit.
+        """Whether an agent would take too much of a link's credit by holding ``size`` bytes.
 
-        Limiting each agent to a fraction leaves some credit, however many agents are slow.
+        Once the buffer is full, messages must keep their credit. Each agent may then hold a quarter of the credit that
+        remains, so that some is always left, however many agents are slow.
         """
         if self.by_window.get(credit_window, 0) < self._limit:
             return False

@@ -1,7 +1,13 @@
 """Runs handlers, and sends what they return or raise to the requester.
 
-``EagerStarter`` starts a handler in the callback that has read its message, and makes a task only for one that waits.
-``ResponseSender`` sends answers and streams of items, and ``FailureReporter`` reports the messages that have failed.
+A *handler* is the user's function that an agent calls for each message. ``Mailbox`` makes those calls, with the help of
+the four parts of this module:
+
+1. Functions that inspect a handler and describe its exceptions.
+2. ``EagerStarter`` runs a handler at once, and gives it a task only if it *suspends* by really waiting in an ``await``.
+   ``RunningHandler``, which is called ``work`` in arguments, is the state of one such call.
+3. ``ResponseSender`` sends the handler's result, as one answer or as a stream of items.
+4. ``FailureReporter`` reports the messages that have failed or were dropped.
 """
 
 from __future__ import annotations
@@ -41,11 +47,12 @@ Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
 Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
 Declared = TypeVar("Declared", bound=Callable[..., object])
 # ``resumable`` sets this attribute on a handler.
-MARK: Final = "_zmesh_is_resumable"
+RESUMABLE_ATTRIBUTE: Final = "_zmesh_is_resumable"
 # A FAILURE record has this error type if the handler cannot start a stream at an offset.
 NOT_RESUMABLE: Final = "NotResumable"
 # A requester that was lost, and returns, gets this error type for its cancelled requests.
 CANCELLED = "CancelledError"
+# Only zmesh may report these error types, because they say that the handler has not run.
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
 # An agent caches at most this many routes for its answers to one node.
 MAX_ROUTES = 1024
@@ -65,12 +72,15 @@ OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("z
 class HandlerOwner(msgspec.Struct):
     """Identifies the agent of a handler. A context may outlive the agent, so it must not refer to the mailbox."""
 
-    node: object
+    node: object  # This is compared with ``EagerStarter.node``, because a process can have several nodes.
     agent_id: int
 
 
 # This is set in a handler, and in the tasks and threads that the handler starts.
 OWNER: Final[contextvars.ContextVar[HandlerOwner | None]] = contextvars.ContextVar("zmesh_owner", default=None)
+
+
+# -- inspecting handlers and their exceptions --------------------------------------------------------------------------
 
 
 @exported_from("zmesh")
@@ -85,13 +95,13 @@ def resumable(handler: Declared) -> Declared:
             for line in book[message.offset :]:
                 yield line
     """
-    setattr(handler, MARK, True)
+    setattr(handler, RESUMABLE_ATTRIBUTE, True)
     return handler
 
 
 def is_resumable(handler: Handler | None) -> bool:
     """Whether a handler was declared to be resumable."""
-    return getattr(handler, MARK, False) is True
+    return getattr(handler, RESUMABLE_ATTRIBUTE, False) is True
 
 
 def is_coroutine_function(handler: Handler | None) -> bool:
@@ -146,10 +156,14 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     """Like ``describe_error``, for an error with which a handler rejects a request; None if the handler has failed."""
     if isinstance(error, ExpectedError):
         return EXPECTED + error.error_type, error.error_text, error.details
+    # With ``is_of_call``, the handler itself has passed invalid arguments to another function, which is its own fault.
     if isinstance(error, InvalidArguments) and not error.is_of_call:
         _, error_text = describe_error(error)
         return INVALID_ARGUMENTS, error_text, b""
     return None
+
+
+# -- starting handlers -------------------------------------------------------------------------------------------------
 
 
 def is_unchanged(context: contextvars.Context, original: contextvars.Context) -> bool:
@@ -189,7 +203,7 @@ class EagerStarter:
         # During ``step``, these are the current task and its context. Comparing that context needs no copy of it.
         self.current: tuple[asyncio.Task[None], contextvars.Context] = _NOT_RUNNING
         # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
-        self._own_references: int | None = None
+        self._baseline_references: int | None = None
         self.call_soon = loop.call_soon
         # While the node leaves, a cancelled handler does not count as failed.
         self.is_closing = False
@@ -252,21 +266,22 @@ class EagerStarter:
     def is_reusable(self, work: RunningHandler, initial: contextvars.Context) -> bool:
         """Whether the task of a handler that has returned is as good as a new one. Call this within that task.
 
-        A handler may have kept its task, for example to cancel it later, which must not affect another message.
+        A handler may have kept its task, for example to cancel it later, which must not affect another message. This
+        is detected by comparing the task's reference count with that of a task that nobody has kept.
         """
-        if self._own_references is None:
+        if self._baseline_references is None:
             # Measure the normal count once, in a task that runs no handler. Until then, 0 prevents any reuse.
-            self._own_references = 0
+            self._baseline_references = 0
             probe = RunningHandler(None)
-            probe.task = self._loop.create_task(self._count_own_references(probe), context=self._context.copy())
+            probe.task = self._loop.create_task(self._measure_baseline(probe), context=self._context.copy())
         return (
-            count_references(work.task) <= self._own_references
+            count_references(work.task) <= self._baseline_references
             and not work.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
             and is_unchanged(contextvars.copy_context(), initial)
         )
 
-    async def _count_own_references(self, work: RunningHandler) -> None:
-        self._own_references = count_references(work.task)
+    async def _measure_baseline(self, work: RunningHandler) -> None:
+        self._baseline_references = count_references(work.task)
 
     async def close(self, sparing: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
         """Cancel the ``running`` handlers, and the spare task unless it is ``sparing``, and wait for them."""
@@ -290,6 +305,13 @@ class EagerStarter:
 
 class _TaskBody(msgspec.Struct, eq=False):
     """The body of a spare task: it continues a coroutine that was started outside the task, from where it waits.
+
+    The task treats this object as its coroutine, and drives it with ``send`` and ``throw``. There are three phases:
+
+    1. No handler has suspended yet. If the task runs, it waits for the future ``handoff``.
+    2. A handler suspends. ``EagerStarter.step`` stores its ``coroutine`` and the future that it has ``yielded``, and
+       completes ``handoff``. The task's next step receives that future, as if the task had run the handler itself.
+    3. From then on, ``send`` is the coroutine's own method, so the task drives the handler directly.
 
     This is a class and not an ``async def``, because a task that is cancelled before its first step throws into a
     coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
@@ -348,7 +370,7 @@ class RunningHandler(msgspec.Struct, eq=False):
     reply_to: Outbox | None
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can suspend
     batch: Batch = None  # type: ignore[assignment]  # set if the handler takes messages from several batches
-    # ``task`` is set when the handler suspends, and ``key`` when ``RunningHandlers`` indexes the handler.
+    # ``task`` is set when the handler suspends, and ``key`` when ``RunningHandlers`` lists it under its message.
     task: asyncio.Task[Any] | DeferredReply | None = None
     key: tuple[Origin | None, int] | None = None
     is_buffered: bool = False  # The message's credit was returned early.
@@ -379,6 +401,9 @@ OnDone = Callable[[RunningHandler, DeferredReply], None]
 DeferringHandler = Callable[[RunningHandler, contextvars.Context, OnDone], bytes | DeferredReply]
 
 
+# -- sending results ---------------------------------------------------------------------------------------------------
+
+
 class ResponseSender:
     """Sends the answers of one agent."""
 
@@ -397,7 +422,7 @@ class ResponseSender:
         if result is None:
             result = b""
         elif type(result) is not bytes:
-            result, encoding = _payload_of(result)
+            result, encoding = _payload_and_encoding(result)
         route = self._last_route
         if (
             route is None
@@ -407,7 +432,8 @@ class ResponseSender:
         ):
             route = self._last_route = self._route(outbox, message.from_agent, encoding)
         if route.payloads is None:
-            # An answer has the agent's load in place of a TTL (docs/spec/03-data-plane.md, section 8).
+            # This answer starts a new record group. Its header reports the agent's load in place of a TTL
+            # (docs/spec/03-data-plane.md, section 8).
             route.ttl_ms = self._load()
         if outbox.closed is None:
             outbox.append_reply(route, message._number, result, message.priority)
@@ -447,7 +473,7 @@ class ResponseSender:
         return route
 
 
-def _payload_of(result: object) -> tuple[bytes, Encoding]:
+def _payload_and_encoding(result: object) -> tuple[bytes, Encoding]:
     """The payload and the encoding of a handler's result. Raises ``TypeError``, ``UsageError``."""
     encoding = BYTES
     if isinstance(result, AgentMessage):
@@ -566,6 +592,9 @@ def _checked_item(item: object, max_bytes: int) -> bytes:
     return data
 
 
+# -- reporting failures ------------------------------------------------------------------------------------------------
+
+# An agent remembers this many distinct errors.
 MAX_RECENT_ERRORS: Final = 3
 # A requester cancels its request at its own deadline, which can be slightly earlier than the deadline on this node. A
 # cancellation this close to the deadline still counts as a timeout.
@@ -586,6 +615,7 @@ class AgentFailures:
         self.errors: dict[str, int] = {}
 
     def raised(self, error_type: str, error_text: str) -> None:
+        """Count a handler's exception."""
         self._add(f"{error_type}: {error_text}"[:MAX_DETAIL_CHARS], 1)
 
     def given_up(self, deadline: float | None, count: int = 1) -> None:
@@ -670,11 +700,13 @@ class FailureReporter:
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             # A request that is no longer wanted was already counted when it was cancelled.
-            self._failures.given_up(deadline, int(batch.is_wanted(message)))
+            new_timeouts = 1 if batch.is_wanted(message) else 0
+            self._failures.given_up(deadline, new_timeouts)
             self._lose(
                 LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
             )
             return False
+        # The requester may have sent stream credit, or asked for keepalives, while the request was waiting.
         if batch.stream_state is not None:
             message._stream_state = batch.stream_state.pop(message._number, None)
         if message._offset and not self._is_resumable:

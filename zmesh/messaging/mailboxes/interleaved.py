@@ -47,49 +47,68 @@ class InterleavedDelivery:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
-        """See ``RecordDispatcher.deliver``."""
+        """Deliver the messages, which are numbered from ``first``. Returns how many are queued or being handled.
+
+        Each of those releases ``credit_bytes`` to ``credit_window`` when it finishes.
+        """
         runtime = self._runtime
         mailboxes = self._mailboxes
-        # ``direct`` is the number of leading messages whose handlers may be called from here.
-        direct = len(record_group.correlations or ()) // ADDRESS_FIELDS
-        if direct < len(record_group.payloads):
-            # The messages that share the last address are delivered as one batch.
-            direct -= 1
+
+        # Decide how many leading messages may have their handlers called from here.
+        address_count = len(record_group.correlations or ()) // ADDRESS_FIELDS
+        direct_count = address_count
+        if address_count < len(record_group.payloads):
+            # The last address stands for a run of messages, which the general path delivers as one batch. For example,
+            # with the addresses A, B, C and five messages, two are handled here, and the three for C form the run.
+            direct_count = address_count - 1
         if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
             # Only the general path reports outcomes to waiting senders, and creates tracing spans.
-            direct = 0
-        messages = _messages(record_group, direct, first, timestamp, outbox.origin)
+            direct_count = 0
+        messages = _messages(record_group, direct_count, first, timestamp, outbox.origin)
         starter = mailboxes.handlers.starter
-        held = 0  # This many messages still use their sender's credit.
-        taken = 0
-        starts = 0
+        unfinished_count = 0  # This many messages still use their sender's credit.
+        delivered_count = 0  # This many messages have been delivered.
+        starts = 0  # This many coroutines have been started.
 
         # Each pass starts one coroutine, which handles messages until a handler suspends or a message must wait.
-        while taken < direct:
-            is_worthwhile = taken >= (starts - 1) * MIN_MESSAGES_PER_START
+        while delivered_count < direct_count:
+            # Stop if handlers suspend so often that the coroutines save nothing. The first start is not counted.
+            is_worthwhile = delivered_count >= (starts - 1) * MIN_MESSAGES_PER_START
             if not is_worthwhile:
                 break
             starts += 1
             # The batch is empty, and only describes the link. ``run_interleaved`` sets the owner's agent id.
-            batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
-            work = InterleavedHandlers(None, batch=batch, owner=HandlerOwner(starter.node, 0))
+            batch = Batch(
+                messages=iter(()),
+                left=0,
+                credit_window=credit_window,
+                reply_to=None,
+                credit_bytes=credit_bytes,
+                deadline=None,
+                origin=outbox.origin,
+                is_of_link=True,
+            )
+            work = InterleavedHandlers(reply_to=None, batch=batch, owner=HandlerOwner(starter.node, agent_id=0))
             handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
             work.task = starter.step(handling, starter.new_context(work.owner))
+
+            # The coroutine has ended or suspended. ``work`` says at which message, and why.
             number = work.message._number
-            taken = number - first + 1
+            delivered_count = number - first + 1
             if work.mailbox is None:
                 # The coroutine stopped at a message that it could not handle at once.
                 single = _record_group_of(work.message)
-                held += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
+                unfinished_count += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
             elif work.task is not None:
-                held += work.mailbox.hold_interleaved(work)
+                # The message's handler has suspended, so its mailbox tracks it from now on.
+                unfinished_count += work.mailbox.hold_interleaved(work)
 
         # The remaining messages take the general path, as one record group per run with the same address.
-        if taken == len(record_group.payloads):
-            return held
-        for run, index in split_interleaved(record_group, taken):
-            held += self._general_path(outbox, run, first + index, timestamp, credit_bytes, credit_window)
-        return held
+        if delivered_count == len(record_group.payloads):
+            return unfinished_count
+        for run, index in split_interleaved(record_group, delivered_count):
+            unfinished_count += self._general_path(outbox, run, first + index, timestamp, credit_bytes, credit_window)
+        return unfinished_count
 
 
 def _messages(

@@ -6,7 +6,10 @@ whole node, so that they can be cancelled.
 
 A *batch* is a run of messages that arrived together. Each message uses *credit*, a part of its sender's flow control
 window, until it is finished. A handler has *suspended* once it really waits in an ``await``. Throughout this module,
-``work`` is the ``RunningHandler`` with the state of one call.
+``work`` is the ``RunningHandler`` with the state of one call, and ``work.task`` is None until the handler suspends.
+
+A one-way message has no reply. If its handler returns bytes, they are ignored, unless the message is a QUERY. In that
+case, and for any other result but None, ``discard_result`` checks whether the user has made a mistake.
 """
 
 from __future__ import annotations
@@ -100,8 +103,7 @@ class Mailbox:
         takes_views: bool = False,
     ) -> None:
         self.agent_id = agent_id
-        # If true, the agent receives large payloads as memoryviews, which saves a copy.
-        self.takes_views = takes_views
+        self.takes_views = takes_views  # The agent receives large payloads as memoryviews, which saves a copy.
         self._handler = handler
         self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
@@ -138,18 +140,15 @@ class Mailbox:
         self._suspended = 0
         self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
         self._is_multiplexed = False  # See ``make_multiplexed``.
-        self._in_flight = limits.in_flight
+        self._running_buffer = limits.in_flight
         # If true, a full mailbox drops messages instead of making senders wait. Publishers and local senders need no
         # credit to send to such a mailbox.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # While a handler is suspended, the size of its message is normally counted in the node-wide ``_in_flight``.
-        # There are two exceptions:
-        # - ``_held_credit_bytes`` counts messages from peers that keep their credit because ``_in_flight`` is full.
-        # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
-        self._held_credit_bytes = 0
-        self._unmetered_bytes = 0
-        # Local and published messages keep this much credit while their handlers are suspended.
-        self.running_bytes = 0
+        # While a handler is suspended, the size of its message is counted in one of four places. Normally, that is the
+        # node-wide ``_running_buffer``, and the sender gets its credit back early. The other three are:
+        self._held_credit_bytes = 0  # A peer's message keeps its credit, because that buffer is full.
+        self._unmetered_bytes = 0  # The message is exempt from flow control.
+        self.running_bytes = 0  # A local or published message keeps its credit.
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
 
         self._stalled_since: float | None = None
@@ -227,6 +226,8 @@ class Mailbox:
         current = self._starting_batch
         return current is not None and current.origin is origin and current.first <= number < current.end
 
+    # -- starting handlers ---------------------------------------------------------------------------------------------
+
     def deliver(self, batch: Batch) -> int:
         """Start the handlers for a batch of messages, or queue the messages.
 
@@ -245,23 +246,23 @@ class Mailbox:
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
             if self._prefetch is not None and batch.priority != self._prefetch.work.batch.priority:
                 self.end_prefetch()
-            in_flight = self.backlog.put(batch)
+            holding_credit = self.backlog.put(batch)
             self.reader.wake()
         else:
             count = batch.left
-            in_flight = self._start(batch)
+            holding_credit = self._start(batch)
             if self._batches.length:
                 self.backlog.apply_limit(batch)
             elif self.backlog.held:
                 self.backlog.passed(batch, count)
-        return 0 if batch.credit_window is UNMETERED else in_flight
+        return 0 if batch.credit_window is UNMETERED else holding_credit
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:  # noqa: C901  # This is the hot path.
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
         """
-        in_flight = 0
+        holding_credit = 0
         messages = batch.messages
         count = batch.left
         self._starting_batch = batch
@@ -269,11 +270,12 @@ class Mailbox:
         self._handlers.last_started_agent = self.agent_id
 
         # Choose the loop that calls the handler.
-        begin = self._run
+        handle_batch = self._run
         if batch.reply_to is not None:
-            begin = self._answer_job if batch.is_job_work else self._answer
-        if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
-            begin = partial(self._trace, begin)
+            handle_batch = self._answer_job if batch.is_job_work else self._answer
+        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
+        if is_traced:
+            handle_batch = partial(self._trace, handle_batch)
         elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
@@ -283,13 +285,13 @@ class Mailbox:
         while True:
             work = RunningHandler(batch.reply_to)
             # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
-            task = self._starter.step(begin(batch, work), self._context)
+            task = self._starter.step(handle_batch(batch, work), self._context)
             if task is None:
                 if work.has_changed_task:
                     continue
                 break
             work.task = task
-            in_flight += self._track_suspended(batch, work)
+            holding_credit += self._track_suspended(batch, work)
             max_starts -= 1
             must_stop = self._is_saturated
             if not must_stop and max_starts == 0:
@@ -301,12 +303,208 @@ class Mailbox:
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
                     self._report_handled(batch, count)
-                return in_flight + batch.left
+                return holding_credit + batch.left
         self._starting_batch = None
         batch.left = 0
         if self._watched.callbacks:
             self._report_handled(batch, count)
-        return in_flight
+        return holding_credit
+
+    def _postpone(self) -> bool:
+        """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
+
+        Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
+        """
+        if self.drops:
+            return False
+        self._postponed_at = self.clock()
+        self._start_soon()
+        return True
+
+    def _start_soon(self) -> None:
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
+            self._starter.call_soon(self._start_backlog)
+
+    def _start_backlog(self) -> None:
+        """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
+        tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
+        # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
+        # busy event loop would starve this mailbox.
+        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
+        self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
+        max_starts = self._max_starts - self._task_reuses
+        self._task_reuses = 0
+        self._is_start_scheduled = False
+        self._postponed_at = None
+        if max_starts <= 0 and self.backlog and not self._is_saturated:
+            self._postpone()
+
+        while self.backlog and self._handler is not None:
+            if self._is_saturated or self._is_start_scheduled or self.closed:
+                break
+            batch = self.backlog.take()
+            before = batch.left
+            holding_credit = 0
+            if batch.deadline is not None and self.clock() > batch.deadline:
+                self._reporter.expired(batch)
+            else:
+                holding_credit = self._start(batch, max_starts)
+            self.backlog.return_credit(batch, before - holding_credit)
+            # Subtract the batch from the backlog's size only after ``_start`` has requeued its unstarted messages.
+            # Otherwise, a full mailbox would briefly seem to have room, and would tell its senders to continue.
+            self.backlog.stop_counting(batch, before)
+
+    # -- suspended handlers and their credit ---------------------------------------------------------------------------
+
+    def _track_suspended(self, batch: Batch, work: RunningHandler) -> int:
+        """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.
+
+        All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
+        agent. So the credit is released early, provided that the message fits into ``_running_buffer``.
+        Otherwise, the credit is released when the handler ends, and the agent stops starting handlers once it holds its
+        share of the link's credit.
+        """
+        handlers = self._handlers
+        if work.message._stream_state is None:
+            handlers.unindexed[work] = None  # It is listed under its message only when somebody looks one up.
+        else:
+            handlers.began(work)
+        deadline = work.message._deadline
+        if deadline is not None and deadline < handlers.earliest_deadline:
+            handlers.wake_at(deadline)
+        self._suspended += 1
+        buffer_room = 0
+        if batch.is_of_link or self._is_multiplexed:
+            buffer_room = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
+        if buffer_room:
+            work.is_buffered = True
+            if buffer_room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
+                # The mailbox is below its limits, so skip the slower ``_reaches_limit`` check.
+                return 0
+        elif batch.is_of_link:
+            self._held_credit_bytes += batch.credit_bytes
+            self._running_buffer.hold(batch.credit_window, batch.credit_bytes)
+        elif batch.credit_window is UNMETERED:
+            self._unmetered_bytes += batch.credit_bytes
+        else:
+            self.running_bytes += batch.credit_bytes
+        self._is_saturated = self._reaches_limit(batch)
+        return 0 if work.is_buffered else 1
+
+    def _finished(self, batch: Batch, work: RunningHandler) -> None:
+        """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
+        if work.key is None:
+            del self._handlers.unindexed[work]
+        else:
+            self._handlers.ended(work, work.key)
+        if self._watched.callbacks:
+            self._watched.ended(work.message)
+        if work.job_work is not None:
+            work.job_work.is_active = False
+        self._suspended -= 1
+        self._stalled_since = None
+        if work.is_buffered:
+            self._running_buffer.free(batch.credit_window, batch.credit_bytes)
+        else:
+            if batch.is_of_link:
+                self._held_credit_bytes -= batch.credit_bytes
+                self._running_buffer.hold(batch.credit_window, -batch.credit_bytes)
+            elif batch.credit_window is UNMETERED:
+                self._unmetered_bytes -= batch.credit_bytes
+            else:
+                self.running_bytes -= batch.credit_bytes
+            self.backlog.return_credit(batch, 1)
+        if self._is_saturated:
+            self._is_saturated = self._reaches_limit(batch)
+        if self._batches.length and not self._is_start_scheduled:
+            self._start_soon()
+        if self.backlog.on_ready is not None:
+            self.backlog.notify_ready()
+
+    def _reaches_limit(self, batch: Batch) -> bool:
+        """Whether the next message of ``batch`` must wait, because of a concurrency, memory or credit limit."""
+        if self._suspended >= self._concurrency or self._unmetered_bytes >= self._max_unmetered_bytes:
+            return True
+        if not self._suspended or not batch.is_of_link:
+            return False
+        return self._running_buffer.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
+
+    def _report_handled(self, batch: Batch, before: int) -> None:
+        """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``.
+
+        ``before`` is the value that ``batch.left`` had before the handlers were started.
+        """
+        origin = batch.origin
+        find = self._handlers.find
+        numbers = range(batch.end - before, batch.end - batch.left)
+        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
+
+    # -- the loops that call the handler -------------------------------------------------------------------------------
+
+    async def _trace(
+        self,
+        handle_batch: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]],
+        batch: Batch,
+        work: RunningHandler,
+    ) -> None:
+        """Handle each message of a batch in its tracing context. ``handle_batch`` is ``_run`` or ``_answer``."""
+        scope = self._tracing.shared_scope(batch.trace) if batch.trace else None
+        if scope is not None:
+            if batch.trace is OWN_TRACES:
+                batch.take_each(partial(self._enter_trace, work))
+            with scope:
+                await handle_batch(batch, work)
+            return
+        for message in batch.messages:
+            batch.take_alone(message)
+            with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
+                await handle_batch(batch, work)
+            if work.task is not None or work.has_changed_task:
+                return
+
+    def _enter_trace(self, work: RunningHandler, message: ReceivedMessage) -> None:
+        self._tracing.switch_to_trace_of(message)
+        work.initial_context = copy_context()
+
+    async def _run(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
+        """Handle the messages of a batch, one after the other.
+
+        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch. It
+        also does so after a handler that has set a context variable or cancelled the task.
+        """
+        handler = self._handler
+        always_awaitable = self._always_awaitable
+        if handler is None:
+            return
+        task, context = self._starter.current
+        work.initial_context = context.copy()
+        for message in batch.messages:
+            try:
+                result = handler(message)
+                if always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    work.message = message
+                    result = await result  # type: ignore[misc]  # awaitable, as just seen
+                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                    self._outcomes.discard_result(message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                self._report_interruption(batch, message, error, work)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                self._outcomes.report_exception(batch, message, error, work)
+            if work.task is not None:
+                if self._batches.length:
+                    del task  # A further reference would prevent the reuse of the task.
+                    batch = await self._handle_backlog(handler, batch, work)
+                self._finished(batch, work)
+                return
+            # This hot path inlines ``is_unchanged``.
+            try:
+                if context == work.initial_context and not task.cancelling():
+                    continue
+            except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
+                pass
+            work.has_changed_task = True
+            return
 
     @staticmethod
     async def run_interleaved(  # noqa: C901  # A call would slow every message.
@@ -365,8 +563,6 @@ class Mailbox:
                 return
             mailbox._starting_batch = None
             if task.cancelling() or not is_unchanged(context, initial_context):
-                # The handler may have cancelled this task or set a context variable. Stop here, so that the change does
-                # not affect the next agent's handler.
                 return
 
     def hold_interleaved(self, work: InterleavedHandlers) -> int:
@@ -376,166 +572,6 @@ class Mailbox:
         """
         self._starting_batch = None
         return self._track_suspended(work.batch, work)
-
-    def _postpone(self) -> bool:
-        """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
-
-        Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
-        """
-        if self.drops:
-            return False
-        self._postponed_at = self.clock()
-        self._start_soon()
-        return True
-
-    def _start_soon(self) -> None:
-        if not self._is_start_scheduled:
-            self._is_start_scheduled = True
-            self._starter.call_soon(self._start_backlog)
-
-    def _track_suspended(self, batch: Batch, work: RunningHandler) -> int:
-        """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.
-
-        All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
-        agent. So the credit is released early, provided that the message fits into the ``_in_flight`` buffer.
-        Otherwise, the credit is released when the handler ends, and the agent stops starting handlers once it holds its
-        share of the link's credit.
-        """
-        handlers = self._handlers
-        if work.message._stream_state is None:
-            handlers.unindexed[work] = None
-        else:
-            handlers.began(work)
-        deadline = work.message._deadline
-        if deadline is not None and deadline < handlers.earliest_deadline:
-            handlers.wake_at(deadline)
-        self._suspended += 1
-        room = 0
-        if batch.is_of_link or self._is_multiplexed:
-            room = self._in_flight.reserve(batch.credit_window, batch.credit_bytes)
-        if room:
-            work.is_buffered = True
-            if room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
-                # The mailbox is below its limits, so skip the slower ``_reaches_limit`` check.
-                return 0
-        elif batch.is_of_link:
-            self._held_credit_bytes += batch.credit_bytes
-            self._in_flight.hold(batch.credit_window, batch.credit_bytes)
-        elif batch.credit_window is UNMETERED:
-            self._unmetered_bytes += batch.credit_bytes
-        else:
-            self.running_bytes += batch.credit_bytes
-        self._is_saturated = self._reaches_limit(batch)
-        return 0 if work.is_buffered else 1
-
-    def _finished(self, batch: Batch, work: RunningHandler) -> None:
-        """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
-        if work.key is None:
-            del self._handlers.unindexed[work]
-        else:
-            self._handlers.ended(work, work.key)
-        if self._watched.callbacks:
-            self._watched.ended(work.message)
-        if work.job_work is not None:
-            work.job_work.is_active = False
-        self._suspended -= 1
-        self._stalled_since = None
-        if work.is_buffered:
-            self._in_flight.free(batch.credit_window, batch.credit_bytes)
-        else:
-            if batch.is_of_link:
-                self._held_credit_bytes -= batch.credit_bytes
-                self._in_flight.hold(batch.credit_window, -batch.credit_bytes)
-            elif batch.credit_window is UNMETERED:
-                self._unmetered_bytes -= batch.credit_bytes
-            else:
-                self.running_bytes -= batch.credit_bytes
-            self.backlog.return_credit(batch, 1)
-        if self._is_saturated:
-            self._is_saturated = self._reaches_limit(batch)
-        if self._batches.length and not self._is_start_scheduled:
-            self._start_soon()
-        if self.backlog.on_ready is not None:
-            self.backlog.notify_ready()
-
-    def _reaches_limit(self, batch: Batch) -> bool:
-        """Whether the next message of ``batch`` must wait, because of a concurrency, memory or credit limit."""
-        if self._suspended >= self._concurrency or self._unmetered_bytes >= self._max_unmetered_bytes:
-            return True
-        if not self._suspended or not batch.is_of_link:
-            return False
-        return self._in_flight.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
-
-    def _report_handled(self, batch: Batch, before: int) -> None:
-        """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``.
-
-        ``before`` is the value that ``batch.left`` had before the handlers were started.
-        """
-        origin = batch.origin
-        find = self._handlers.find
-        numbers = range(batch.end - before, batch.end - batch.left)
-        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
-
-    async def _trace(
-        self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
-    ) -> None:
-        """Handle each message of a batch inside the message's tracing context. ``begin`` is ``_run`` or ``_answer``."""
-        scope = self._tracing.without_spans(batch.trace) if batch.trace else None
-        if scope is not None:
-            if batch.trace is OWN_TRACES:
-                batch.take_each(partial(self._enter_trace, work))
-            with scope:
-                await begin(batch, work)
-            return
-        for message in batch.messages:
-            batch.take_alone(message)
-            with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
-                await begin(batch, work)
-            if work.task is not None or work.has_changed_task:
-                return
-
-    def _enter_trace(self, work: RunningHandler, message: ReceivedMessage) -> None:
-        self._tracing.enter(message)
-        work.initial_context = copy_context()
-
-    async def _run(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
-        """Handle the messages of a batch, one after the other.
-
-        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch. It
-        also does so after a handler that has set a context variable or cancelled the task.
-        """
-        handler = self._handler
-        always_awaitable = self._always_awaitable
-        if handler is None:
-            return
-        task, context = self._starter.current
-        work.initial_context = context.copy()
-        for message in batch.messages:
-            try:
-                result = handler(message)
-                if always_awaitable or (result is not None and inspect.isawaitable(result)):
-                    work.message = message
-                    result = await result  # type: ignore[misc]  # awaitable, as just seen
-                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
-                    self._outcomes.discard_result(message, result)
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._report_interruption(batch, message, error, work)
-            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._outcomes.report_exception(batch, message, error, work)
-            if work.task is not None:
-                if self._batches.length:
-                    del task  # A further reference would prevent the reuse of the task.
-                    batch = await self._handle_backlog(handler, batch, work)
-                self._finished(batch, work)
-                return
-            # This hot path inlines ``is_unchanged``.
-            try:
-                if context == work.initial_context and not task.cancelling():
-                    continue
-            except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
-                pass
-            work.has_changed_task = True
-            return
 
     async def _handle_backlog(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:  # noqa: C901
         """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
@@ -550,7 +586,7 @@ class Mailbox:
             if waiting is None:  # The backlog is empty, or may have several priorities.
                 break
             is_same_batch = waiting is previous
-            if not is_same_batch and not self._is_plain(waiting):
+            if not is_same_batch and not self._is_simple_one_way(waiting):
                 break
             is_over_limit = self._suspended > self._concurrency
             # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
@@ -584,7 +620,7 @@ class Mailbox:
                 self._outcomes.report_exception(work.batch, work.message, error, work)
         return work.batch
 
-    def _is_plain(self, batch: Batch) -> bool:
+    def _is_simple_one_way(self, batch: Batch) -> bool:
         """Whether the messages need no answer, no check of a deadline and no trace."""
         is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
@@ -594,7 +630,7 @@ class Mailbox:
         batch = work.batch
         keeps_credit = False
         has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
-        # ``_finished`` must run if the handler is indexed by its message, or if anything waits for its end.
+        # ``_finished`` must run if ``RunningHandlers`` lists the handler under the old message, or its end is awaited.
         needs_bookkeeping = work.key or self._watched.callbacks or self.backlog.on_ready
         if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
             # The new message inherits the slot and the credit of the old one, so its own credit is returned.
@@ -612,8 +648,8 @@ class Mailbox:
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
     async def _run_prefetching(self, work: RunningHandler) -> None:
-        """Call ``batch_handler`` with the current message, and offer it the plain messages that wait behind it."""
-        batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_plain, self._batches)
+        """Call ``batch_handler`` with the current message, and offer it the simple messages that wait behind it."""
+        batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_simple_one_way, self._batches)
         prefetch = self._prefetch = Prefetch(work, batches, self._last_prefetched)
         timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
         try:
@@ -716,34 +752,7 @@ class Mailbox:
             if work.task is None:
                 DEADLINE.reset(token)
 
-    def _start_backlog(self) -> None:
-        """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
-        tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
-        # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
-        # busy event loop would starve this mailbox.
-        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
-        self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
-        max_starts = self._max_starts - self._task_reuses
-        self._task_reuses = 0
-        self._is_start_scheduled = False
-        self._postponed_at = None
-        if max_starts <= 0 and self.backlog and not self._is_saturated:
-            self._postpone()
-
-        while self.backlog and self._handler is not None:
-            if self._is_saturated or self._is_start_scheduled or self.closed:
-                break
-            batch = self.backlog.take()
-            before = batch.left
-            in_flight = 0
-            if batch.deadline is not None and self.clock() > batch.deadline:
-                self._reporter.expired(batch)
-            else:
-                in_flight = self._start(batch, max_starts)
-            self.backlog.return_credit(batch, before - in_flight)
-            # Subtract the batch from the backlog's size only after ``_start`` has requeued its unstarted messages.
-            # Otherwise, a full mailbox would briefly seem to have room, and would tell its senders to continue.
-            self.backlog.stop_counting(batch, before)
+    # -- stalled and interrupted handlers ------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> float:
         """Drop expired and cancelled messages, and return how many seconds the mailbox has been stalled.
@@ -752,7 +761,8 @@ class Mailbox:
         no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
-        is_stalled = self._concurrency > 0 if self.subscriber else self._suspended and self.backlog
+        is_unpaused = self._concurrency > 0
+        is_stalled = is_unpaused if self.subscriber else self._suspended and self.backlog
         if self._stalled_since is None or not is_stalled:
             self._stalled_since = now
         return now - self._stalled_since
@@ -788,13 +798,13 @@ class Mailbox:
         """Set a second handler that answers plain requests faster, because it needs no asyncio task.
 
         ``handler`` returns bytes or a ``DeferredReply``, and must give the same answers as the main handler. The main
-        handler still gets one-way messages, streams, durable messages, traced requests and those of jobs.
+        handler still gets one-way messages, streams, durable messages and traced requests.
         """
         self._deferring_handler = handler
 
     def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
         """Call ``handler`` for each request of a batch. Returns how many requests have yet to release their credit."""
-        in_flight = 0
+        holding_credit = 0
         count = batch.left
         context = self._context.copy()
         context.run(DEADLINE.set, batch.deadline)
@@ -818,14 +828,14 @@ class Mailbox:
                 self._answers.answer(reply_to, message, reply)
                 continue
             work.task = reply
-            in_flight += self._track_suspended(batch, work)
+            holding_credit += self._track_suspended(batch, work)
             if self._is_saturated:
                 break
         self._starting_batch = None
         self.backlog.put_back(batch)
         if self._watched.callbacks:
             self._report_handled(batch, count)
-        return in_flight + batch.left
+        return holding_credit + batch.left
 
     def _send_deferred(self, batch: Batch, reply_to: Outbox, work: RunningHandler, reply: DeferredReply) -> None:
         try:

@@ -3,6 +3,11 @@
 An urgent message cannot overtake data that is already buffered in a socket, a relay or a router. So a link sends only
 as much as the network can deliver in a short time. The remaining messages wait on the sending node, where urgent
 messages can go first. The receiver only has to acknowledge frames, as usual.
+
+The limit is called the *window*. For example, a path with 1 MB/s and a round trip of 20 ms gets a window of about
+120 kB: 20 kB to keep the path busy, and 100 kB that may queue up. An urgent message then waits for at most 0.1 s.
+
+The *queueing delay* of a frame is how much longer it took than the fastest frame, which presumably found no queue.
 """
 
 from __future__ import annotations
@@ -46,7 +51,7 @@ OVERLOAD_FACTOR: Final = 1.5
 MEMORY_S: Final = 2.0
 # If a queueing delay lasts this long, the window shrinks until the queue has drained. This lets the link measure the
 # minimum round-trip time again.
-BASE_S: Final = 20.0
+DRAIN_AFTER_S: Final = 20.0
 # A peer counts as stalled after this long without an acknowledgement. That is enough time for even a 64 kbit/s path to
 # deliver its first chunk.
 STALL_S: Final = 1.0
@@ -83,22 +88,25 @@ class CongestionWindow:
     Queueing delay is measured one way, with the peer's timestamps, as in LEDBAT (RFC 6817). Round-trip times alone
     would not show which direction is congested, and a burst of delayed acknowledgements would look like a fast path.
 
+    The link reports its frames with ``sent`` and ``acknowledged``, and reads three results: ``window_bytes`` is the
+    window, payloads above ``whole_bytes`` must be split, and ``chunk_bytes`` is the size of their pieces.
+
     If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders that
     still have credit. This does not apply to a path that is known to be slow, where late acknowledgements are normal.
     """
 
     __slots__ = (
+        "_current_period_max_bytes",
         "_draining_since",
-        "_earlier_bytes",
         "_min_in_flight_bytes",
         "_min_one_way_s",
         "_min_round_trip_s",
         "_mode",
         "_period_ends_at",
+        "_previous_period_max_bytes",
         "_progress_at",
         "_queue_empty_at",
-        "_queued_since",
-        "_recent_bytes",
+        "_slow_since",
         "_valid_from",
         "chunk_bytes",
         "measured",
@@ -113,6 +121,7 @@ class CongestionWindow:
         self._mode = _Mode.MEASURING
         # Frames that were sent before this time are not measured, because a reconnect or a stall has delayed them.
         self._valid_from = -inf
+        # The last acknowledgement arrived, or the wait for one began, at this time.
         self._progress_at = -inf
         self._forget_path()
         self._reset_window()
@@ -137,13 +146,13 @@ class CongestionWindow:
         """Return to the initial window, and discard the earlier estimates."""
         # Time is divided into periods of ``MEMORY_S`` seconds. These are the largest window estimates of the current
         # period and of the previous period.
-        self._recent_bytes = 0
-        self._earlier_bytes = 0
+        self._current_period_max_bytes = 0
+        self._previous_period_max_bytes = 0
         self._period_ends_at: float | None = None
         # While the window is shrunk to drain the path's queue, this has the time when that began.
         self._draining_since = inf
-        # Frames have been queueing up on the path since this time.
-        self._queued_since: float | None = None
+        # A queueing delay first showed at this time that the path is slow. A large estimate resets this to None.
+        self._slow_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
 
     def _resize(self, window_bytes: int) -> None:
@@ -152,6 +161,8 @@ class CongestionWindow:
         # ``whole_bytes`` is the largest payload that is sent without further splitting.
         is_fast = self.chunk_bytes == ATTACHMENT_BYTES
         self.whole_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
+
+    # -- measuring -----------------------------------------------------------------------------------------------------
 
     def connected(self, now: float, *, is_local: bool) -> None:
         """Restart the delay measurements for a new connection, which may use a different network path."""
@@ -199,46 +210,53 @@ class CongestionWindow:
     def _measure(self, now: float, frame: _SentFrame, arrived_at: float) -> None:
         """Update the delay measurements and the window from one acknowledged frame.
 
-        ``arrived_at`` is the peer's timestamp on the acknowledgement.
+        ``arrived_at`` is the peer's timestamp on the acknowledgement. The steps share one function, to save calls.
         """
+        # Step 1: measure the frame's delays, and update their minimums.
         round_trip_s = max(now - frame.sent_at, 1e-6)
         one_way_s = arrived_at - frame.sent_at
         in_flight = frame.in_flight_bytes
-        if frame.sent_at > self._draining_since and in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES:
-            # The window was shrunk to drain the queue, and this frame found the path nearly empty. Measure afresh.
+        was_path_nearly_empty = in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES
+        if frame.sent_at > self._draining_since and was_path_nearly_empty:
+            # The draining that step 5 started has succeeded, so this frame shows the true minimum delays.
             self._forget_path()
         self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
         self._min_one_way_s = min(self._min_one_way_s, one_way_s)
         self._min_in_flight_bytes = min(self._min_in_flight_bytes, in_flight)
         self.measured_from_bytes = MEASURED_BYTES
-        queued_s = one_way_s - self._min_one_way_s
+        queue_delay_s = one_way_s - self._min_one_way_s
 
-        # Estimate the bandwidth from the arrival times of frames that were sent together. The slower the network, the
-        # further apart they arrive.
-        spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
+        # Step 2: estimate the bandwidth as the larger of two lower bounds. First, all bytes in flight were delivered
+        # within this frame's round trip. Second, the bytes behind the oldest frame in flight (``spread_bytes``) were
+        # delivered between that frame's arrival and this one's, which are at most ``spread_s`` apart.
+        spread_s = frame.sent_at - frame.oldest_at + queue_delay_s + TIMESTAMP_STEP_S
         spread_bytes = in_flight - max(frame.oldest_bytes, self._min_in_flight_bytes)
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
-        # The window must also cover the time that acknowledgements wait behind the peer's own data.
-        return_queue_s = min(max(round_trip_s - queued_s - self._min_round_trip_s, 0.0), MAX_QUEUE_S)
-        target_s = min(max(2 * self._min_round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
-        # The new estimate is the bandwidth times the time that the window must cover, limited by ``MAX_GROWTH``.
-        most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
-        covered_s = self._min_round_trip_s + return_queue_s + target_s
-        estimate = int(min(bytes_per_s * covered_s, most_bytes))
 
-        # Cap the queueing delay at the round-trip time. A larger value means that the peer's clock has jumped.
-        queued_s = min(queued_s, round_trip_s)
+        # Step 3: estimate the window as the bandwidth times the sum of three delays: the minimum round trip, the time
+        # that acknowledgements wait behind the peer's own data, and the target queueing delay.
+        return_queue_s = min(max(round_trip_s - queue_delay_s - self._min_round_trip_s, 0.0), MAX_QUEUE_S)
+        target_s = min(max(2 * self._min_round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        growth_limit_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
+        covered_s = self._min_round_trip_s + return_queue_s + target_s
+        estimate = int(min(bytes_per_s * covered_s, growth_limit_bytes))
+
+        # Step 4: decide whether the path is slow or overloaded. The queueing delay is capped at the round-trip time,
+        # because a larger value means that the peer's clock has jumped.
+        queue_delay_s = min(queue_delay_s, round_trip_s)
         if estimate >= FAST_WINDOW_BYTES:
-            self._queued_since = None
-        elif self._queued_since is None and queued_s > target_s / 2:
-            self._queued_since = now
-        if min(queued_s, round_trip_s - self._min_round_trip_s) > OVERLOAD_FACTOR * target_s:
+            self._slow_since = None
+        elif self._slow_since is None and queue_delay_s > target_s / 2:
+            self._slow_since = now
+        extra_round_trip_s = round_trip_s - self._min_round_trip_s
+        if min(queue_delay_s, extra_round_trip_s) > OVERLOAD_FACTOR * target_s:
             # The queue is far too long, so the remembered window estimates are too high for this path. Discard them.
-            self._recent_bytes = self._earlier_bytes = 0
-        # A persistent delay means either a queue or a change to a longer network path. To find out which, shrink the
-        # window until any queue has drained, and then measure the minimum delay again.
-        drain_after_s = MEMORY_S if queued_s > 2 * target_s else BASE_S
-        if queued_s <= target_s / 2:
+            self._current_period_max_bytes = self._previous_period_max_bytes = 0
+
+        # Step 5: a persistent delay means either a queue or a change to a longer network path. To find out which,
+        # shrink the window until any queue has drained, and then measure the minimum delay again.
+        drain_after_s = MEMORY_S if queue_delay_s > 2 * target_s else DRAIN_AFTER_S
+        if queue_delay_s <= target_s / 2:
             self._queue_empty_at = now
         elif now - self._queue_empty_at > drain_after_s:
             self._draining_since = min(self._draining_since, now)
@@ -247,18 +265,20 @@ class CongestionWindow:
     def _apply_estimate(self, now: float, estimate: int) -> None:
         """Record a new estimate, and set the window to the largest of the recent ones."""
         if self._period_ends_at is None or now >= self._period_ends_at:
-            self._earlier_bytes = self._recent_bytes
-            self._recent_bytes = 0
+            self._previous_period_max_bytes = self._current_period_max_bytes
+            self._current_period_max_bytes = 0
             self._period_ends_at = now + MEMORY_S
-        self._recent_bytes = max(self._recent_bytes, estimate)
+        self._current_period_max_bytes = max(self._current_period_max_bytes, estimate)
         # A small estimate may just mean that the program sends little. So shrink below the initial window only if a
         # queueing delay has shown that the path is slow.
-        least = INITIAL_WINDOW_BYTES if self._queued_since is None else MIN_WINDOW_BYTES
-        window_bytes = max(self._recent_bytes, self._earlier_bytes, least)
+        least = INITIAL_WINDOW_BYTES if self._slow_since is None else MIN_WINDOW_BYTES
+        window_bytes = max(self._current_period_max_bytes, self._previous_period_max_bytes, least)
         if self._draining_since < inf:
             window_bytes = MIN_WINDOW_BYTES
         if window_bytes != self.window_bytes:
             self._resize(window_bytes)
+
+    # -- stalled peers and idle links ----------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> bool:
         """Update the window if ``next_deadline`` has passed. Returns whether it has passed.
@@ -280,12 +300,12 @@ class CongestionWindow:
         if self._mode is not _Mode.MEASURING:
             return None
         if not self.measured:
-            is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._queued_since is None
+            is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._slow_since is None
             return None if is_initial or self._period_ends_at is None else self._period_ends_at + MEMORY_S
         # Late acknowledgements are normal on a slow path, and do not matter while little is in flight.
-        is_slow = self._queued_since is not None and self._progress_at - self._queued_since >= STALL_S
+        is_slow = self._slow_since is not None and self._progress_at - self._slow_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
-        stall_s = STALL_S if self._queued_since is None else QUEUED_STALL_S
+        stall_s = STALL_S if self._slow_since is None else QUEUED_STALL_S
         round_trip_s = self._min_round_trip_s if self._min_round_trip_s < inf else 0.0
         return self._progress_at + stall_s + round_trip_s

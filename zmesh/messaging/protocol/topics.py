@@ -27,12 +27,14 @@ from zmesh.base.model import Encoding
 
 # -- the publisher -----------------------------------------------------------------------------------------------------
 #
-# A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for
-# ``LAG_LIMIT_S`` seconds, the publisher stops waiting for it, because one stopped process must not stop the mesh.
-# Such a subscriber is *lagging*, and loses the messages that have left the history. It is still told the topic's
-# position, so that it can count the lost messages and catch up. The publisher never waits for a subscriber that is
-# presumed dead. But that node may only be disconnected for a moment, so its frames are held as long as they take no
-# more than half of the window.
+# The held frames may fill one *window* of bytes, and publishing then waits. A node becomes a subscriber in three ways:
+# - ``subscribe``: its subscription to this topic has arrived.
+# - ``enlist``: its wildcard pattern matches the topic, so the publisher subscribes it.
+# - ``invite``: it is expected to subscribe, so frames are held for it while it connects.
+#
+# One stopped process must not stop the mesh, so there are two kinds of subscribers that publishing does not wait for:
+# - A *lagging* one has made no progress for ``LAG_LIMIT_S``. It loses the messages that have left the history.
+# - One that is *away* is presumed dead. It may return, so its frames are held while they fit into half of the window.
 
 LAG_LIMIT_S: Final = 5.0
 # An invited node has this much longer, because it must find and dial the publisher first.
@@ -269,12 +271,13 @@ class TopicPublisher:
         if subscriber is None:
             subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
         subscriber.is_listening = True
+        # An enlisted or invited node begins with the frames that were held for it, and any other with the next message.
         begins_at = subscriber.position if subscriber.is_by_pattern or subscriber.is_invited else self.next_record
         subscriber.is_invited = False
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, begins_at),)
 
     def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
-        """Subscribe a node whose pattern matches the topic, and which cannot know the topic yet (section 8).
+        """Subscribe a node whose pattern matches the topic, and which cannot know the topic yet.
 
         The node is told its first position, and again with each reminder. It gets each frame directly until its own
         subscription has arrived. It may be a subscriber already, for example if it left and came back.
@@ -304,8 +307,8 @@ class TopicPublisher:
     ) -> tuple[int, int]:
         """Start a subscriber at the first message since the time ``since``, and hold the frames that it needs.
 
-        ``first`` and ``frames`` are from the publisher's history. The frames must reach up to the newest one. Returns
-        the number of that first message, and of the oldest one that can still be sent.
+        The history supplies that message's number ``first``, and the ``frames`` that it still has, up to the newest.
+        Returns (number of the first message, number of the oldest that can still be sent). Those in between are lost.
         """
         held = {frame.first: frame for frame in (*frames, *self._held)}
         self._held = deque(held[number] for number in sorted(held))
@@ -351,19 +354,14 @@ class TopicPublisher:
     def receive_repair_request(
         self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
     ) -> tuple[PublisherEffect, ...]:
-        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``.
-
-        There are two exceptions. A node that has already lost messages, and still lags, would drop most of a large
-        repair. It gets frames from the history only if a few of them close its gap completely.
-
-        A node may also have left and rejoined so quickly that it mistook an old confirmation for the new one, and so
-        asks for too early a position. It gets only the last ``LAG_LIMIT_S`` seconds of the history.
-        """
+        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``."""
         is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
         subscriber = self._get_or_add_subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
         if subscriber.lagging and subscriber.has_skipped:
+            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
+            # the history only if a few of them close its gap completely.
             recent = history[-MAX_LATE_FRAMES:]
             missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
             if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
@@ -371,6 +369,8 @@ class TopicPublisher:
         elif is_continuing:
             recent = history
         else:
+            # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
+            # position would then be too early, so it gets only the last few seconds of the history.
             recent = history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
         # Both lists end with the newest frame, so the longer one reaches further back.
         available = self._held if len(recent) <= len(self._held) else recent
@@ -439,15 +439,15 @@ class TopicPublisher:
         """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
         acked = self.acked
         held = self._held
-        # The live subscribers have everything below ``acked``. ``kept`` also takes the dead subscribers into account.
-        kept = acked
+        acked_with_away = acked  # Unlike ``acked``, this also covers the subscribers that are away.
         if self._away:
-            kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
+            acked_with_away = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
         while held:
             end = held[0].first + held[0].count
             if end > acked:
                 break
-            if end > kept and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
+            may_be_needed = end > acked_with_away
+            if may_be_needed and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
                 break
             self.held_bytes -= len(held.popleft().data)
 
@@ -517,7 +517,8 @@ class TopicSubscriber(Generic[T]):
 
     Frames that arrive after a gap are buffered until it is repaired, or until the publisher declares it gone and it is
     counted as lost. Position reports act as acknowledgements and as credit: they are withheld while handlers hold half
-    of the window.
+    of the window (``is_full``). If the publisher stops waiting, handlers may come to hold ``ROOM_WINDOWS`` windows.
+    They then have no *room* (``_has_no_room``), and new frames are dropped, to be requested later.
     """
 
     __slots__ = (
@@ -548,13 +549,11 @@ class TopicSubscriber(Generic[T]):
         self._buffered: dict[int, _BufferedFrame[T]] = {}  # The key is the number of a frame's first message.
         self._urgent_bytes = 0  # This much was delivered since the handlers ran out of room.
         self._buffered_bytes = 0
-        # The last frame that was dropped for lack of room ended at this number.
-        self._overflowed_below = 0
-        self._repair_at: float | None = None
-        # ``known_end`` had this value when a repair was last requested.
-        self._repair_end = 0
+        self._overflowed_below = 0  # The last frame that was dropped for lack of room ended at this number.
+        self._repair_at: float | None = None  # The missing messages are requested at this time.
+        self._repair_end = 0  # ``known_end`` had this value when a repair was last requested.
         self._repair_wait_s = REPAIR_WAIT.first_s
-        self._position_at: float | None = None
+        self._position_at: float | None = None  # The position is reported at this time.
         self._unreported_bytes = 0
         # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
         self.is_report_due = False
@@ -609,6 +608,7 @@ class TopicSubscriber(Generic[T]):
         # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
         is_next = after < expected or (after in buffered and buffered[after].frame is None)
         exceeds_reserve = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
+        # An urgent frame leaves only a small placeholder in the buffer, so a higher limit applies to it.
         if not is_next or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
         if self._has_no_room:
@@ -681,8 +681,7 @@ class TopicSubscriber(Generic[T]):
             self._repair_at = now + self._repair_wait_s
             self._repair_end = self.known_end
             return [ReportPosition(self.expected, repair=True)]
-        # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
-        # backpressure.
+        # Withholding the position makes the publisher wait, which provides the backpressure.
         if self._position_at is not None and now >= self._position_at and not self.is_full:
             self._position_at = None
             self._unreported_bytes = 0
@@ -720,7 +719,7 @@ class TopicSubscriber(Generic[T]):
 
     @property
     def _has_no_room(self) -> bool:
-        """Whether the publisher no longer waits for this node's handlers. New frames are dropped, and requested later.
+        """Whether handlers hold so much that new frames must be dropped.
 
         ``held_bytes`` counts a message once for each handler that has it, although it is in memory only once.
         """
@@ -933,8 +932,7 @@ class ReplayMachine:
         # The next page begins at this number, which is unknown until the first page has arrived.
         self.next_first: int | None = None
         self._ask_at: float | None = None
-        # This deadline is set when a page is first requested.
-        self.give_up_at: float | None = None
+        self.give_up_at: float | None = None  # This deadline is set when a page is first requested.
         self._wait_s = ASK_AGAIN.first_s
         self.live_from: int | None = None
         # All messages below this number were published before the publisher's first answer.

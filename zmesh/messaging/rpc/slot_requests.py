@@ -5,6 +5,10 @@ request is stuck behind a long call while another worker is idle (docs/design/17
 
 A *slot* is the room for one running call. The caller sends the workers a ``SlotRequest``. A worker with a free slot
 reserves it, and answers with a ``SlotGrant``. Only then does the caller send the actual request.
+
+A queue of waiting requests asks for slots in two phases. At first, it asks for one slot per request, from the workers
+that seem least busy. After ``ASK_ALL_S``, the queue is *overdue*, and asks every worker. For example, a single request
+first asks only worker A. If A is busy, the request then asks B and C too, uses the first grant, and returns any others.
 """
 
 from __future__ import annotations
@@ -37,7 +41,8 @@ TIMER_STEP_S: Final = 0.001
 # Only requests with these strategies wait at the caller. With another strategy, or with the name of a node, the caller
 # has said which agent it wants, so the request is sent at once and waits at that agent.
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
-# ``map`` queues many requests on purpose. It sets this, so that their timeouts restart whenever the queue moves.
+# A remote function's ``map`` method queues many requests on purpose. It sets this variable, so that their timeouts
+# restart whenever any request of the queue gets a slot.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)
 NO_SLOT: Final = (
     "no worker had a free concurrency slot, so the call did not run. Start more workers, or raise their concurrency "
@@ -52,10 +57,10 @@ class _Waiter(NamedTuple):
     """A waiting request. Waiters sort by their first two fields: the highest priority first, and then the oldest."""
 
     negated_priority: int
-    number: int
+    number: int  # Requests are numbered in the order of their arrival.
     since: float
-    excluding: Collection[Destination]
-    grant: asyncio.Future[Destination]
+    excluding: Collection[Destination]  # The request has already been tried at these agents.
+    grant: asyncio.Future[Destination]  # The result is the agent that has reserved a slot.
 
 
 class _WaitQueue:
@@ -132,6 +137,8 @@ class SlotRequester:
         plane.dispatcher.register_control(SlotGrant, self._receive_grant)
         plane.runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
+    # -- waiting requests ----------------------------------------------------------------------------------------------
+
     async def wait(
         self, to: Capability, from_agent: int, priority: int, timeout_s: float, excluding: Collection[Destination] = ()
     ) -> tuple[Destination, float]:
@@ -151,7 +158,7 @@ class SlotRequester:
         timer: asyncio.TimerHandle | None = None
         restarts_timeout = RESTARTS_TIMEOUT.get()
         inherited = DEADLINE.get()
-        history = runtime.history.series(to.name, "calls")
+        call_statistics = runtime.history.series(to.name, "calls")
 
         def remaining_s() -> float:
             began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
@@ -168,11 +175,11 @@ class SlotRequester:
                 timer = runtime.loop.call_later(left_s + TIMER_STEP_S, check_time) if left_s < inf else None
             elif not waiter.grant.done():
                 runtime.statistics.requests_timed_out += 1
-                history.record_error(waiter.since)
+                call_statistics.record_error(waiter.since)
                 waiter.grant.set_exception(_no_slot(timeout_s))
 
         check_time()
-        history.add_queued(1)
+        call_statistics.add_queued(1)
         try:
             return await waiter.grant, remaining_s()
         except BaseException:
@@ -183,7 +190,7 @@ class SlotRequester:
                 self._give_back(waiter.grant.result(), from_agent)
             raise
         finally:
-            history.add_queued(-1)
+            call_statistics.add_queued(-1)
             if timer is not None:
                 timer.cancel()
 
@@ -204,11 +211,14 @@ class SlotRequester:
             if from_agent in (None, queue.from_agent):
                 _fail(queue.waiters, error)
 
+    # -- grants from workers -------------------------------------------------------------------------------------------
+
     def _receive_grant(self, outbox: Outbox, control: SlotGrant) -> None:
+        """Pass a granted slot to the first request that can use it, or arrange to give it back."""
         demand = self._demands.get((control.to_agent, outbox.origin.node_id, control.agent))
         if demand is None:
             # Refuse in the next tick, because an agent on this node would still be in the middle of granting.
-            self._runtime.loop.call_soon(self._refuse_grant, outbox, control)
+            self._runtime.loop.call_soon(self._handle_surplus_grant, outbox, control)
             return
         queue = demand.queue
         demand.slots = max(0, demand.slots - 1)
@@ -219,11 +229,14 @@ class SlotRequester:
             demand.unused += 1
         self._reconcile_soon(queue)
 
-    def _refuse_grant(self, outbox: Outbox, control: SlotGrant) -> None:
+    def _handle_surplus_grant(self, outbox: Outbox, control: SlotGrant) -> None:
+        """Give back a slot that nobody wanted, unless a new request has asked that agent for one meanwhile."""
         if (control.to_agent, outbox.origin.node_id, control.agent) in self._demands:
             self._receive_grant(outbox, control)
         elif outbox.closed is None:
             outbox.send_control(SlotRequest(control.agent, control.to_agent, slots=0, priority=0, unused=1))
+
+    # -- asking workers for slots --------------------------------------------------------------------------------------
 
     def _handle_timeout(self, now: float) -> float:
         # Workers may have appeared or gone since the last check.
@@ -242,9 +255,14 @@ class SlotRequester:
         now = self._runtime.clock()
         candidates = self._candidates(queue) if queue.waiters else ()
         queue.candidates = dict.fromkeys(candidates)
-        is_overdue = bool(queue.waiters) and now - min(queue.waiters[0].since, queue.waiters[-1].since) >= ASK_ALL_S
+        is_overdue = False
+        if queue.waiters:
+            # The list is sorted by priority, so the first request need not be the oldest. Checking both ends is a cheap
+            # approximation.
+            waiting_since = min(queue.waiters[0].since, queue.waiters[-1].since)
+            is_overdue = now - waiting_since >= ASK_ALL_S
         if is_overdue:
-            # Agents without a concurrency limit always have room.
+            # Agents without a concurrency limit need no grant, so hand them the waiting requests in turn.
             unlimited = [agent for agent in candidates if not agent.limit]
             while unlimited:
                 chosen = unlimited[next(self._rotation) % len(unlimited)]
@@ -308,12 +326,14 @@ class SlotRequester:
             demand = queue.demands[destination] = self._demands[key] = _SlotDemand(queue, destination)
         # The agent must be told if more slots are wanted, none any more, or at another priority. A smaller number is
         # not worth a message, because surplus grants are given back.
-        has_changed = slots > demand.slots or (demand.slots and (not slots or priority != demand.priority))
+        wants_more = slots > demand.slots
+        is_obsolete = demand.slots and (not slots or priority != demand.priority)
+        is_repeat_due = slots and now - demand.sent_at >= ASK_AGAIN_S
         if not slots:
             del queue.demands[destination]
             if self._demands.get(key) is demand:
                 del self._demands[key]
-        if has_changed or demand.unused or (slots and now - demand.sent_at >= ASK_AGAIN_S):
+        if wants_more or is_obsolete or demand.unused or is_repeat_due:
             control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, demand.unused)
             demand.slots = slots
             demand.priority = priority

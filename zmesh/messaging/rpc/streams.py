@@ -4,6 +4,9 @@ The stream grants the handler credit as its reader takes items (``protocol/strea
 arrived, so it can send its request again with an offset, to the same agent or another. Each such request is an
 *attempt*. A new attempt may begin if the handler's node is lost, or is *late* with its acknowledgements. A late node
 may still recover, so its attempt stays open beside the new one, and the first to deliver an item wins.
+
+Two objects describe an attempt. ``opened``, an ``OpenRequest``, has the future that ends the attempt. ``followed``, a
+``FollowedRequest``, has the items that have arrived, the flow control (``sink``) and the deadline (``until``).
 """
 
 from __future__ import annotations
@@ -76,11 +79,11 @@ class Stream:
         self._payload = payload
         self._settings = terms
         sink = StreamSink(ahead, WINDOW_BYTES)
-        self._followed = FollowedRequest(requests.until(timeout_s), terms.idle_s, on_progress, sink, timeout_s)
+        self._followed = FollowedRequest(requests.until(timeout_s), self._settings.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
         self._tried: list[Destination] = []
         # This is the stream's capability if another agent may be asked when a node is late, and otherwise None.
-        self._failover_capability = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
+        self._failover_capability = to if isinstance(to, Capability) and (resume or self._settings.idempotent) else None
         # If set, this agent is asked next, because the node of the current agent is late.
         self._next_agent: int | None = None
         # The attempt on a late node stays open until the current agent has delivered an item.
@@ -114,7 +117,7 @@ class Stream:
         try:
             # The overall deadline also applies to items that have arrived but were not read.
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
-                raise self._requests.silence(self._agent_id, followed)
+                raise self._requests.timeout_error(self._agent_id, followed)
             while not followed.items:
                 await self._advance()
                 followed = self._followed
@@ -131,14 +134,17 @@ class Stream:
         return item
 
     async def _advance(self) -> None:
-        """Wait for an item or the end, and open the stream if it is not open. Raises what ends the stream."""
+        """Take one step towards the next item. Raises ``StopAsyncIteration`` or the error that ends the stream."""
         opened = self._opened
         if opened is None:
+            # The first read sends the request.
             self._opened = await self._open()
         elif not opened.future.done() or self._earlier is not None:
+            # An attempt is still running, or two are competing.
             await self._wait()
-            await self._avoid_late_node()
+            await self._choose_between_attempts()
         else:
+            # The only attempt has ended, and all its items have been read.
             self._requests.unfollow(opened)
             self._opened = None
             error = opened.future.exception()
@@ -153,15 +159,19 @@ class Stream:
         earlier = self._earlier
         if self._opened is not None and self._opened.future.done():
             return
-        watchers = self._requester.router.slow_peers.watchers if self._failover_capability is not None else {}
+        # The router calls its watchers while any node is late. That matters only if the stream can fail over.
+        watchers = self._requester.router.slow_peers.watchers
+        may_fail_over = self._failover_capability is not None
         followed.waiter = self._runtime.loop.create_future()
         if earlier is not None:
             earlier.followed.waiter = followed.waiter
-        watchers[self._check_late] = None
+        if may_fail_over:
+            watchers[self._check_late] = None
         try:
             await followed.waiter
         finally:
-            del watchers[self._check_late]
+            if may_fail_over:
+                del watchers[self._check_late]
             followed.waiter = None
             if earlier is not None:
                 earlier.followed.waiter = None
@@ -185,7 +195,7 @@ class Stream:
             if self._next_agent is not None:
                 self._followed.wake()
 
-    async def _avoid_late_node(self) -> None:
+    async def _choose_between_attempts(self) -> None:
         """Ask another agent if this one's node is late, and keep whichever of the two delivers first."""
         agent_id = self._next_agent
         self._next_agent = None
@@ -194,17 +204,20 @@ class Stream:
         if opened is None or (agent_id is None and earlier is None):
             return
         if self._followed.items or _has_succeeded(opened):
+            # The current attempt has delivered first.
             self._drop_earlier()
         elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
+            # The late node has recovered, and has delivered first.
             self._return_to_earlier(earlier)
         elif earlier is not None and opened.future.done():
-            # The other agent has failed, perhaps because it cannot resume, so try no further ones.
+            # The current agent has failed, perhaps because it cannot resume, so try no further ones.
             self._failover_capability = None
             self._return_to_earlier(earlier)
         elif agent_id is not None and not opened.future.done():
-            await self._ask_instead(agent_id, opened)
+            # Nothing has arrived, and ``_check_late`` has found another agent.
+            await self._start_competing_attempt(agent_id, opened)
 
-    async def _ask_instead(self, agent_id: int, opened: OpenRequest) -> None:
+    async def _start_competing_attempt(self, agent_id: int, opened: OpenRequest) -> None:
         """Start an attempt at ``agent_id``. The first late attempt stays open as ``_earlier``."""
         late = self._followed
         followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
@@ -239,15 +252,16 @@ class Stream:
     # -- opening, and opening again ------------------------------------------------------------------------------------
 
     async def _open(self) -> OpenRequest:
+        """Start an attempt, within the stream's tracing span if it has one."""
         tracing = self._runtime.tracing
         if tracing.is_on and self._span is None:
             self._span = tracing.begin_stream(self._to, self._requester.agent_id, self._payload)
         if self._span is None:
-            return await self._ask()
+            return await self._choose_and_open()
         with tracing.within(self._span):
-            return await self._ask()
+            return await self._choose_and_open()
 
-    async def _ask(self) -> OpenRequest:
+    async def _choose_and_open(self) -> OpenRequest:
         check_destination(self._to)
         if isinstance(self._to, Capability):
             self._agent_id = await self._choose(self._to)
@@ -280,7 +294,7 @@ class Stream:
         """Request the items that have not arrived yet. Raises the same errors as ``Agent.request``."""
         left_s = followed.until - self._runtime.clock()
         if left_s <= 0:
-            raise self._requests.silence(agent_id, followed)
+            raise self._requests.timeout_error(agent_id, followed)
         opened = await self._requester.open(agent_id, self._payload, self._settings, left_s, followed)
         opened.future.add_done_callback(followed.wake)
         return opened
@@ -324,7 +338,7 @@ class Stream:
         if isinstance(error, PeerLost):
             return PeerLost(f"{error}; {progress}")
         if isinstance(error, RequestTimeout):
-            return self._requests.silence(self._agent_id, self._followed)
+            return self._requests.timeout_error(self._agent_id, self._followed)
         return error
 
     async def aclose(self) -> None:

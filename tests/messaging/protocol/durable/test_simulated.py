@@ -44,7 +44,7 @@ class StoresDuplicates(DurableReceiver):
     def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         new = super().first_new(sequence, first, last, after)
         if new == last + 1:
-            self.sequences[sequence].in_flight.append(last)
+            self.sequences[sequence].uncommitted.append(last)
             return first
         return new
 

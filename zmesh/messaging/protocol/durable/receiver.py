@@ -1,7 +1,8 @@
 """``DurableReceiver`` decides which messages in a receiver's journal are delivered to handlers.
 
 It works on *spans*: ranges of consecutive messages that share a row of the journal. A span is *out* while a handler
-has it. A message has *ended* once it needs no further delivery.
+has it. A message has *ended* once it needs no further delivery. A *sequence* is the ordered stream from one sender's
+journal to one agent, at one priority. The *driver* is the code that calls this state machine, and does the I/O.
 
 A span passes through these steps:
 
@@ -11,6 +12,10 @@ A span passes through these steps:
 4. The driver reports ``handled``, which deletes it, or ``failed``, which leads to a retry or a dead letter.
 
 A sender may reassign waiting messages to another agent. They are then *cut* from their sequence.
+
+A message whose handler crashes the process must not be retried forever, so attempts are counted in the journal. A
+commit before every attempt would be too slow. It is therefore required (``must_count_first``) only for retries, and for
+*poison candidates*: messages that may have been running when a process died.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import InternalError, check
@@ -43,22 +48,44 @@ if TYPE_CHECKING:
 
 # This is higher than any message number in practice, and so means "no limit".
 ANY_NUMBER: Final = 1 << 62
+# By default, a message becomes a dead letter after this many failed attempts.
+ATTEMPTS: Final = 10
+# Failed messages are retried with this exponential backoff. Half of each delay is random jitter.
+RETRY: Final = Backoff(0.1, 60.0)
+# If storing messages fails, the receiver waits this long before it asks the sender to resend them. An immediate retry
+# would probably fail too, for example on a full disk.
+UNDO_WAIT_S: Final = 1.0
+# While one poison candidate has its last attempt, the other candidates wait. That attempt could take hours, so a
+# candidate with no recorded attempts waits at most this long.
+ISOLATION_S: Final = 5.0
+# After a crash, the node cannot tell which message was being handled, because first attempts are normally not recorded.
+# So at startup, the node suspects this many of the oldest messages in each sequence. It records their attempts in the
+# journal before the handler starts.
+COUNTED_AT_START: Final = 4096
 
 
 class PendingSpan:
     """A range of messages in the receiver's journal that still have to be handled."""
 
-    __slots__ = ("attempts", "is_gone", "is_out", "is_poison_candidate", "may_begin", "span")
+    __slots__ = ("attempts", "is_gone", "is_out", "is_poison_candidate", "must_count_first", "span")
 
-    def __init__(self, span: ReceivedSpan, *, may_begin: bool) -> None:
+    def __init__(self, span: ReceivedSpan, *, must_count_first: bool) -> None:
         self.span = span
         self.attempts = span.attempts
-        # If true, the handler may start before the attempt has been recorded in the journal.
-        self.may_begin = may_begin
+        # If true, the next attempt must be recorded in the journal before the handler starts.
+        self.must_count_first = must_count_first
         # If true, these messages may have crashed a process that was handling them.
-        self.is_poison_candidate = not may_begin
+        self.is_poison_candidate = must_count_first
         self.is_out = False
         self.is_gone = False  # The span has ended. It may stay in its queue until it reaches the front.
+
+
+class _PostponedCut(NamedTuple):
+    """The arguments of a call to ``DurableReceiver.keep_assigned``, which explains them."""
+
+    last: int
+    left: Sequence[tuple[int, int]]
+    is_covered: Callable[[ReceivedSpan], bool]
 
 
 class InboundSequence:
@@ -67,18 +94,18 @@ class InboundSequence:
     __slots__ = (
         "accepted",
         "agent",
-        "cut",
-        "gap_at",
         "gone",
-        "in_flight",
         "is_gap_reported",
         "key",
         "last",
         "out",
+        "postponed_cut",
         "queue",
+        "rejected_from",
         "retry_at",
+        "rolled_back_to",
         "suspended_until",
-        "undone_at",
+        "uncommitted",
         "waiting",
     )
 
@@ -88,16 +115,16 @@ class InboundSequence:
         # The sequence joins this round-robin queue of its agent when it has messages to deliver.
         self.queue = agent.queue_of(key.priority)
         # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
-        # whether committed or not. ``in_flight`` has the last number of each span that is still being committed.
+        # whether committed or not. ``uncommitted`` has the last number of each span that is being committed.
         self.last = last
         self.accepted = last
-        self.in_flight: deque[int] = deque()
+        self.uncommitted: deque[int] = deque()
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
         # Messages that arrive after a gap are rejected. The most recently rejected span began at this number.
-        self.gap_at = 0
+        self.rejected_from = 0
         # When a commit fails, ``last`` is saved here. If ``last`` is still the same after ``UNDO_WAIT_S`` seconds, the
         # receiver asks the sender to resend the uncommitted messages.
-        self.undone_at = -1
+        self.rolled_back_to = -1
         self.waiting: deque[PendingSpan] = deque()
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
@@ -107,11 +134,12 @@ class InboundSequence:
         self.retry_at: float | None = None
         # ``keep_assigned`` cannot delete messages while the handler has them. It saves its arguments here, so that the
         # deletion can be done when the handler finishes.
-        self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
+        self.postponed_cut: _PostponedCut | None = None
         # Delivery is paused until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
     def head(self) -> PendingSpan | None:
+        """Return the first waiting span, after removing the ended spans in front of it."""
         waiting = self.waiting
         while waiting and waiting[0].is_gone:
             waiting.popleft()
@@ -131,11 +159,11 @@ class InboundSequence:
 class ReceivingAgent:
     """The delivery state of one agent: its concurrency limit, and a queue of message sequences for each priority."""
 
-    __slots__ = ("_by_priority", "_queues", "in_flight", "slots")
+    __slots__ = ("_by_priority", "_queues", "running", "slots")
 
     def __init__(self) -> None:
-        self.slots = 0
-        self.in_flight = 0
+        self.slots = 0  # The agent may have this many deliveries at a time. With 0, it has no handler here.
+        self.running = 0
         self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
         # These are the same queues, highest priority first.
         self._queues: list[OrderedDict[InboundSequence, None]] = []
@@ -149,11 +177,11 @@ class ReceivingAgent:
         return queue
 
     def has_messages(self) -> bool:
-        return self.in_flight > 0 or any(sequence.head() is not None for queue in self._queues for sequence in queue)
+        return self.running > 0 or any(sequence.head() is not None for queue in self._queues for sequence in queue)
 
     def next(self) -> InboundSequence | None:
         """Pop the next sequence, highest priority first. Returns None if no sequence waits, or the agent is busy."""
-        if self.in_flight >= self.slots:
+        if self.running >= self.slots:
             return None
         for queue in self._queues:
             if queue:
@@ -162,7 +190,7 @@ class ReceivingAgent:
         return None
 
 
-def ended_text(attempts: int, allowed: int) -> str:
+def _no_attempts_text(attempts: int, allowed: int) -> str:
     """Explain why a message that was read from the journal gets no further attempt."""
     if attempts > allowed:
         return (
@@ -170,21 +198,6 @@ def ended_text(attempts: int, allowed: int) -> str:
             f"(durable_attempts) is {allowed}"
         )
     return f"the process exited during attempt {attempts}"
-
-
-ATTEMPTS: Final = 10
-# Failed messages are retried with this exponential backoff. Half of each delay is random jitter.
-RETRY: Final = Backoff(0.1, 60.0)
-# If storing messages fails, the receiver waits this long before it asks the sender to resend them. An immediate retry
-# would probably fail too, for example on a full disk.
-UNDO_WAIT_S: Final = 1.0
-# A message that is suspected of crashing a process gets its last attempt alone, while other suspect messages wait. That
-# attempt could take hours. So a message with no recorded attempts waits at most this long.
-ISOLATION_S: Final = 5.0
-# After a crash, the node cannot tell which message was being handled, because first attempts are normally not recorded.
-# So at startup, the node suspects this many of the oldest messages in each sequence. It records their attempts in the
-# journal before the handler starts.
-COUNTED_AT_START: Final = 4096
 
 
 class DurableReceiver:
@@ -252,20 +265,22 @@ class DurableReceiver:
             # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
             # message to another node, because both nodes could then create a dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
-                effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
+                effects.append(MakeDeadLetter(span, _no_attempts_text(span.attempts, self._attempts), span.attempts))
                 continue
+            # If the first message of a sequence has been tried before, its backoff starts again.
             if 0 < span.attempts < self._attempts and not sequence.waiting:
                 self._retry_later(now, sequence, span.attempts)
             count = restored_counts.get(span.sequence, 0)
             restored_counts[span.sequence] = count + span.length
-            self._enqueue(sequence, PendingSpan(span, may_begin=count >= COUNTED_AT_START and not span.attempts))
+            may_have_crashed = count < COUNTED_AT_START or span.attempts != 0
+            self._enqueue(sequence, PendingSpan(span, must_count_first=may_have_crashed))
         return self.settle(now, effects)
 
     def forget_idle(self) -> None:
         """Free the state of the idle sequences, and keep only the last message number of each."""
         busy = {}
         for key, sequence in self.sequences.items():
-            is_receiving = sequence.in_flight or sequence.undone_at == sequence.last
+            is_receiving = sequence.uncommitted or sequence.rolled_back_to == sequence.last
             if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
                 busy[key] = sequence
             else:
@@ -278,7 +293,7 @@ class DurableReceiver:
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
-            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, may_begin=False))
+            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_count_first=True))
         return self.settle(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
@@ -309,17 +324,21 @@ class DurableReceiver:
             self.gaps += 1
             # If ``first`` has not advanced since the last rejected span, the sender has started over without filling
             # the gap. The gap report was probably lost, so allow another report.
-            if first <= state.gap_at:
+            if first <= state.rejected_from:
                 state.is_gap_reported = False
-            state.gap_at = first
+            state.rejected_from = first
             return None
-        new = first if first > accepted else min(accepted, last) + 1
+
+        # Skip the duplicates. For example, if 5 to 9 arrive and 7 was accepted before, the first new message is 8.
+        new = first
+        if first <= accepted:
+            new = min(accepted, last) + 1
         self.duplicates += new - first
         if new <= last:
             state.accepted = last
-            state.in_flight.append(last)
+            state.uncommitted.append(last)
         state.is_gap_reported = False
-        state.gap_at = 0
+        state.rejected_from = 0
         return new
 
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
@@ -346,11 +365,11 @@ class DurableReceiver:
         """Queue new messages for delivery, once they have been committed to the journal."""
         for span in spans:
             state = self.sequences[span.sequence]
-            if not state.in_flight or state.in_flight[0] != span.last:
+            if not state.uncommitted or state.uncommitted[0] != span.last:
                 check(False, f"{span} was committed before earlier messages of its stream")
-            state.in_flight.popleft()
+            state.uncommitted.popleft()
             state.last = span.last
-            self._enqueue(state, PendingSpan(span, may_begin=not (span.attempts or span.is_poison_candidate)))
+            self._enqueue(state, PendingSpan(span, must_count_first=span.attempts != 0 or span.is_poison_candidate))
         return self.settle(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
@@ -361,13 +380,13 @@ class DurableReceiver:
         """
         for span in spans:
             state = self.sequences[span.sequence]
-            if span.last not in state.in_flight:
+            if span.last not in state.uncommitted:
                 continue  # The span was rolled back together with an earlier span.
-            while state.in_flight and state.in_flight[-1] >= span.last:
-                state.in_flight.pop()
-            state.accepted = state.in_flight[-1] if state.in_flight else state.last
+            while state.uncommitted and state.uncommitted[-1] >= span.last:
+                state.uncommitted.pop()
+            state.accepted = state.uncommitted[-1] if state.uncommitted else state.last
             state.is_gap_reported = True
-            state.undone_at = state.last
+            state.rolled_back_to = state.last
             self._schedule(now + UNDO_WAIT_S, self.ask_again, state)
 
     # -- handlers ------------------------------------------------------------------------------------------------------
@@ -427,7 +446,7 @@ class DurableReceiver:
         expires_at = pending.span.expires_at
         # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
         if first < last:
-            remainder = PendingSpan(pending.span._replace(first=first + 1), may_begin=True)
+            remainder = PendingSpan(pending.span._replace(first=first + 1), must_count_first=False)
             pending.span = pending.span._replace(last=first)
             sequence.waiting.appendleft(remainder)
             self._schedule_expiry(sequence, remainder)
@@ -440,7 +459,9 @@ class DurableReceiver:
             self._mark_ended(pending)
             self._end_delivery(sequence)
         else:
-            pending.may_begin = pending.is_poison_candidate = False
+            # Retry the message. Its handler has ended without a crash, so it is no longer a poison candidate.
+            pending.must_count_first = True
+            pending.is_poison_candidate = False
             self._end_delivery(sequence, pending)
             self._retry_later(now, sequence, pending.attempts)
         effects += self._apply_postponed_cut(sequence)
@@ -484,7 +505,7 @@ class DurableReceiver:
         if state.out is not None:
             # The messages in ``state.out`` cannot be deleted while the handler has them. Save the arguments, so that
             # ``_apply_postponed_cut`` can repeat the deletion when the handler finishes.
-            state.cut = last, left, is_covered
+            state.postponed_cut = _PostponedCut(last, left, is_covered)
         state.suspended_until = None
         self.wake(state)
         return self.settle(now, effects)
@@ -527,11 +548,12 @@ class DurableReceiver:
         """
         sequence, pending = self._delivered(span)
         if last < pending.span.first:
+            # None of the messages is delivered, so take the attempt back, and requeue the whole span.
             pending.attempts -= 1
-            pending.may_begin = not (pending.attempts or pending.is_poison_candidate)
+            pending.must_count_first = pending.attempts != 0 or pending.is_poison_candidate
             self._end_delivery(sequence, pending)
         elif last < pending.span.last:
-            remainder = PendingSpan(pending.span._replace(first=last + 1), may_begin=True)
+            remainder = PendingSpan(pending.span._replace(first=last + 1), must_count_first=False)
             pending.span = pending.span._replace(last=last)
             sequence.waiting.appendleft(remainder)
             self._schedule_expiry(sequence, remainder)
@@ -555,8 +577,8 @@ class DurableReceiver:
 
     def _apply_postponed_cut(self, sequence: InboundSequence) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
-        cut = sequence.cut
-        sequence.cut = None
+        cut = sequence.postponed_cut
+        sequence.postponed_cut = None
         return self._cut(sequence, *cut) if cut is not None else []
 
     def _cut(
@@ -582,11 +604,12 @@ class DurableReceiver:
             if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
                 state.waiting.append(pending)
                 continue
+            # Replace the span by its parts that stay with this agent, and delete the other parts.
             self._mark_ended(pending)
-            for begin, end, is_left in parts:
+            for begin, end, is_kept in parts:
                 part = pending.span._replace(first=begin, last=end)
-                if is_left:
-                    state.waiting.append(PendingSpan(part, may_begin=pending.may_begin))
+                if is_kept:
+                    state.waiting.append(PendingSpan(part, must_count_first=pending.must_count_first))
                     self._schedule_expiry(state, state.waiting[-1])
                 else:
                     effects.append(DeleteMessages((part,), RemovalCause.MOVED))
@@ -652,7 +675,7 @@ class DurableReceiver:
 
     def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
         """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
-        if sequence.undone_at == sequence.last == sequence.accepted:
+        if sequence.rolled_back_to == sequence.last == sequence.accepted:
             return (Gap(sequence.key, sequence.last),)
         return ()
 
@@ -686,27 +709,28 @@ class DurableReceiver:
             if pending.attempts >= self._attempts:
                 self._mark_ended(sequence.waiting.popleft())
                 self.wake(sequence)
-                yield MakeDeadLetter(pending.span, ended_text(pending.attempts, self._attempts), pending.attempts)
+                yield MakeDeadLetter(
+                    pending.span, _no_attempts_text(pending.attempts, self._attempts), pending.attempts
+                )
                 continue
             if pending.is_poison_candidate and not self._admit_candidate(now, sequence, pending):
                 continue
             sequence.waiting.popleft()
             sequence.out = pending
-            agent.in_flight += 1
+            agent.running += 1
             pending.is_out = True
             pending.attempts += 1
-            may_begin = pending.may_begin
-            # Only this delivery may have to wait until its attempt is committed. Set ``may_begin``, so that the rest of
-            # the span does not wait again if it is requeued.
-            pending.may_begin = True
-            yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
+            must_count_first = pending.must_count_first
+            # Clear the flag, so that the rest of the span does not wait for another commit if it is requeued.
+            pending.must_count_first = False
+            yield DeliverSpan(pending.span, pending.attempts, must_count_first=must_count_first)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
         """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait.
 
         A candidate gets its last attempt alone, so that it is not blamed for another message's crash.
         """
-        is_last = 0 < pending.attempts == self._attempts - 1
+        is_last = pending.attempts > 0 and pending.attempts == self._attempts - 1
         # ``has_last`` is true if another message in ``_candidates`` is on its last attempt. Checking the first entry is
         # enough, because a last attempt starts only while ``_candidates`` is empty.
         has_last = next(iter(self._candidates.values()), False)
@@ -778,7 +802,7 @@ class DurableReceiver:
         if sequence.out is not None:
             sequence.out.is_out = False
             sequence.out = None
-        sequence.agent.in_flight -= 1
+        sequence.agent.running -= 1
         # Blocked poison candidates may start once a last attempt has ended, or no other candidate is running.
         was_last = self._candidates.pop(sequence, None)
         if was_last is not None and (was_last or not self._candidates):
