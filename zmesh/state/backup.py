@@ -1,9 +1,16 @@
 """Back up the files of shared state, and restore them if a node has lost its own.
 
-After the backup, the node continues to use up sequence numbers, acknowledge writes and cast votes, which the copy does
-not contain. So a restored file gets a new id, for new sequence numbers, and all its parts are marked as
-damaged. A damaged shard of the weak store does not count for a quorum until its other replicas have brought it up to
-date. A damaged member of the Raft store's group does not vote until the group has admitted it again.
+A backup is always older than what other nodes remember. After it was made, the node has used more sequence numbers,
+acknowledged more writes and cast more votes. A restore makes up for that in three ways:
+
+- The file gets a new id, so the node numbers its writes afresh, and uses no number twice.
+- Each *part* of the file is marked as damaged. In the weak store, a part is a shard, which then counts for no quorum
+  until other replicas have brought it up to date. A Raft file is a single part, whose member then does not vote until
+  its group has admitted it again.
+- A Raft store that continues from the backup alone makes a *leap*: it raises its revision and its lease numbers far
+  above the stored ones. Revisions serve as the fencing tokens of locks, and no token may be issued twice.
+
+A *journal* is one of a node's SQLite files, and its ``Schema`` says which kind of data it holds.
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.value_references import SnapshotPacker
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
-_KINDS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
+_SCHEMAS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
 GROUP_ID_BYTES: Final = 16
 
 
@@ -111,6 +118,9 @@ def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Pa
     return replaced
 
 
+# -- making a backup ---------------------------------------------------------------------------------------------------
+
+
 def back_up(journal: Journal, target: Path, purge: Callable[[Path], None] | None = None) -> None:
     """Copy an open journal to a new file. Blocks, but commits continue meanwhile. Raises ``JournalError``.
 
@@ -134,8 +144,8 @@ def back_up(journal: Journal, target: Path, purge: Callable[[Path], None] | None
 def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
     """Remove deleted values, such as the arguments of finished jobs, from an unencrypted copy of a Raft replica.
 
-    They remain in free pages, and in the log until a snapshot replaces it. The copy only gets a new snapshot if all its
-    entries will count as committed: if it has one member, or is restored as a new group. Raises ``JournalError``.
+    Deleted values remain in two places: in the Raft log, and in SQLite's free pages. ``starts_new_group`` says that the
+    copy will be restored as a new group. Raises ``JournalError``.
     """
     # The import is deferred, because it is slow, and every program loads this module.
     import tempfile
@@ -144,32 +154,50 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
         return
     # The work happens in a directory of its own, because a journal creates further files beside itself.
     with tempfile.TemporaryDirectory(dir=copy.parent) as directory:
-        work = copy.rename(Path(directory, "copy"))
-        with closing(Journal(work, RAFT_FILE)) as journal:
+        working_copy = copy.rename(Path(directory, "copy"))
+        with closing(Journal(working_copy, RAFT_FILE)) as journal:
             log = RaftLog(journal)
-            found = log.load_now()
-            members = _members_of(found)
-            is_alone = found.hard_state is not None and members == Configuration((found.hard_state.node,)).to_bytes()
-            if found.entries and (is_alone or starts_new_group):
-                _replace_log(log, found, members, leaps=False)
-            elif found.snapshot is not None:
-                wait_for(partial(log.compact, found.snapshot.last_index))
+            _shorten_log(log, starts_new_group=starts_new_group)
+            _delete_unused_values(log)
+        _copy_without_free_pages(working_copy, copy)
 
-            # Delete the large values that the snapshot no longer refers to.
-            contents = load_contents(log, log.load_now().snapshot)
-            if not log.is_damaged:
-                for numbers in contents.values.take_unused():
-                    wait_for(partial(log.values.delete, numbers))
 
-        # Write a new file without free pages. A plain VACUUM would build the whole new file in memory.
-        copy.touch(0o600)
-        try:
-            with closing(connect(work)) as connection:
-                # In this mode SQLite needs no shared memory, which network disks lack.
-                connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-                connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(copy.absolute()),))
-        except sqlite3.Error as error:
-            raise explain(error, copy) from error
+def _shorten_log(log: RaftLog, *, starts_new_group: bool) -> None:
+    """Replace the whole log with a snapshot if that is safe. Otherwise drop what the present snapshot covers.
+
+    A snapshot turns all entries into committed ones. That is safe only if no other member can overrule them, because
+    the replica is the only member of its group, or will start a new group.
+    """
+    stored = log.load_now()
+    members = _members_of(stored)
+    is_alone = stored.hard_state is not None and members == Configuration((stored.hard_state.node,)).to_bytes()
+    if stored.entries and (is_alone or starts_new_group):
+        _replace_log_with_snapshot(log, stored, members, raises_tokens=False)
+    elif stored.snapshot is not None:
+        wait_for(partial(log.compact, stored.snapshot.last_index))
+
+
+def _delete_unused_values(log: RaftLog) -> None:
+    """Delete the large values that the snapshot no longer refers to."""
+    contents = load_contents(log, log.load_now().snapshot)
+    if not log.is_damaged:
+        for value_numbers in contents.values.take_unused():
+            wait_for(partial(log.values.delete, value_numbers))
+
+
+def _copy_without_free_pages(source: Path, target: Path) -> None:
+    """Copy a database with ``VACUUM INTO``. A plain ``VACUUM`` would build the whole new file in memory."""
+    target.touch(0o600)
+    try:
+        with closing(connect(source)) as connection:
+            # In this mode SQLite needs no shared memory, which network disks lack.
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+            connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(target.absolute()),))
+    except sqlite3.Error as error:
+        raise explain(error, target) from error
+
+
+# -- restoring a file --------------------------------------------------------------------------------------------------
 
 
 def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
@@ -179,7 +207,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
     ``JournalError``, and then nothing has changed.
     """
     try:
-        schema = _kind_of(copy, path)
+        schema = _verified_schema(copy, path)
         if kind not in (None, schema):
             raise Unreadable(f"it contains {schema.name}")
         _check_not_in_use(path)
@@ -191,6 +219,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
         record_file_change(path, AuditEvent.BACKUP_RESTORED, str(copy))
         return replaced
     except (Unreadable, UnicodeDecodeError, sqlite3.Error) as error:
+        # A full disk or a locked file is not the fault of the backup, so another backup would not help.
         if isinstance(error, sqlite3.Error) and not is_of_contents(error):
             raise explain(error, path) from error
         raise JournalError(f"cannot restore the backup {copy} ({error}): use another backup") from error
@@ -213,8 +242,8 @@ def _copy_file(copy: Path, new: Path) -> None:
         encrypt_file(Path(shutil.copyfile(copy, Path(directory, "copy"))), new, key, PAGE_BYTES)
 
 
-def _kind_of(copy: Path, path: Path) -> Schema:
-    """Check a whole copy, and return its kind. An encrypted copy must have the same key as ``path``.
+def _verified_schema(copy: Path, path: Path) -> Schema:
+    """Check a whole copy, and return its schema. An encrypted copy must have the same key as ``path``.
 
     Raises ``Unreadable``, ``sqlite3.Error`` or ``OSError``.
     """
@@ -226,7 +255,7 @@ def _kind_of(copy: Path, path: Path) -> Schema:
     _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:
         connection.text_factory = bytes
-        schema = next((kind for kind in _KINDS if has_tables_of(connection, kind)), None)
+        schema = next((kind for kind in _SCHEMAS if has_tables_of(connection, kind)), None)
         if schema is None:
             raise Unreadable("the file is not a journal that this version of zmesh can read")
         verify(connection, schema)
@@ -274,7 +303,7 @@ def _prepare_restored_file(connection: sqlite3.Connection, schema: Schema) -> No
 
 
 def mark_restored(connection: sqlite3.Connection, schema: Schema) -> None:
-    """Give a file a new id, and mark all its parts, in the caller's transaction."""
+    """Give a file a new id, and mark all its parts as damaged, in the caller's transaction."""
     renew_id(connection)
     mark_damaged(connection, range(schema.parts), RESTORED)
 
@@ -292,6 +321,9 @@ def _check_not_in_use(path: Path) -> None:
                 raise explain(error, path) from error
 
 
+# -- continuing a Raft store from one restored replica -----------------------------------------------------------------
+
+
 def _create_new_group(path: Path, node_id: str) -> None:
     """Create a new group for the Raft store from a restored file, with this node as its only voter.
 
@@ -302,7 +334,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
     try:
         log = RaftLog(journal)
         wait_for(partial(log.bootstrap_new_group, os.urandom(GROUP_ID_BYTES), node_id))
-        _replace_log(log, log.load_now(), Configuration((node_id,)).to_bytes(), leaps=True)
+        _replace_log_with_snapshot(log, log.load_now(), Configuration((node_id,)).to_bytes(), raises_tokens=True)
     finally:
         journal.close()
 
@@ -310,44 +342,45 @@ def _create_new_group(path: Path, node_id: str) -> None:
 def leap_if_alone(path: Path, node_id: str) -> bool:
     """Raise the fencing tokens of a restored Raft store, if this node is its only member. Returns whether it is.
 
-    The *leap* keeps the store from issuing a token again that it issued after the backup. A store with several members
+    The leap keeps the store from issuing a token again that it issued after the backup. A store with several members
     is left unchanged: either the others have the later tokens, or all members must compute the same ones.
     """
     with closing(Journal(path, RAFT_FILE)) as journal:
         log = RaftLog(journal)
-        found = log.load_now()
-        is_alone = not log.damage and _members_of(found) == Configuration((node_id,)).to_bytes()
+        stored = log.load_now()
+        is_alone = not log.damage and _members_of(stored) == Configuration((node_id,)).to_bytes()
         if is_alone:
-            _replace_log(log, found, _members_of(found), leaps=True)
+            _replace_log_with_snapshot(log, stored, _members_of(stored), raises_tokens=True)
     return is_alone
 
 
-def _members_of(found: StoredLog) -> bytes:
+def _members_of(stored: StoredLog) -> bytes:
     """The latest configuration of the group, encoded."""
-    changes = [batch.payloads[-1] for batch in found.entries if batch.kind == EntryKind.CONFIGURATION]
+    changes = [batch.payloads[-1] for batch in stored.entries if batch.kind == EntryKind.CONFIGURATION]
     if changes:
         return changes[-1]
-    return b"" if found.snapshot is None else found.snapshot.configuration
+    return b"" if stored.snapshot is None else stored.snapshot.configuration
 
 
-def _replace_log(log: RaftLog, found: StoredLog, configuration: bytes, *, leaps: bool) -> None:
-    """Apply all entries of the log, and replace them with a snapshot. If it ``leaps``, it has higher fencing tokens.
+def _replace_log_with_snapshot(log: RaftLog, stored: StoredLog, configuration: bytes, *, raises_tokens: bool) -> None:
+    """Apply all entries of the log, and replace them with a snapshot. ``raises_tokens`` adds the leap.
 
     The last entries may not have been committed, so the snapshot may contain changes that were never acknowledged.
     """
-    contents = load_contents(log, found.snapshot)
+    contents = load_contents(log, stored.snapshot)
     index = 0
     term = 0
-    if found.snapshot is not None:
-        index = found.snapshot.last_index
-        term = found.snapshot.last_term
-    for batch in found.entries:
+    if stored.snapshot is not None:
+        index = stored.snapshot.last_index
+        term = stored.snapshot.last_term
+    for batch in stored.entries:
         term = batch.term
         replay(contents.store, batch.first, [(batch.term, batch.kind, batch.payloads)], index)
         index = batch.end - 1
+
     snapshot = contents.store.freeze()
     wait_for(log.snapshots.begin)
-    if leaps:
+    if raises_tokens:
         snapshot = leaped(snapshot, now_ms())
     for pieces, values in SnapshotPacker(contents.values).batches(snapshot):
         wait_for(partial(log.snapshots.extend, pieces, values))

@@ -3,6 +3,14 @@
 The *budget* is the store's size limit, ``store_limit_bytes``. Each node keeps a recent measurement of the store's size,
 and checks its own writes against it. At 80% of the limit, a node warns and deletes old finished jobs. At the limit, it
 refuses new jobs, strong keys and actors.
+
+Earlier versions of zmesh had no budget, and an upgrade must not make a working store refuse its work. So while
+``store_limit_bytes`` is not set, two more rules apply:
+
+- The default limit is at least twice the store's *first size*: its size when a leader first found it above
+  ``LARGE_STORE_BYTES``. A store that has 3 GiB at the upgrade gets a limit of 6 GiB, instead of the usual 2 GiB.
+- Programs used to limit their jobs with ``durable_limit_bytes``. If a program has changed that *legacy limit*, it still
+  limits each function's jobs. The store's default limit is also at least twice the legacy limit.
 """
 
 from __future__ import annotations
@@ -26,10 +34,9 @@ from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Get, KeyValueStore, Put, ReadResult
 
 DEFAULT_LIMIT_BYTES: Final = 2048 * MIB
-# Versions without a budget may have stored any amount, so the default limit is at least twice the size at which a
-# leader first finds the store large. That size is recorded, or each restart would raise the limit.
+# The first size is stored under this key. If each new leader measured it again, the limit would keep rising.
 FIRST_SIZE_KEY: Final = "~first-size"
-# That size is stored in this many bytes, so that twice any value fits into a 64-bit integer.
+# The first size is stored in this many bytes, so that twice any value fits into a 64-bit integer.
 FIRST_SIZE_LENGTH: Final = 7
 LARGE_STORE_BYTES: Final = DEFAULT_LIMIT_BYTES // 4
 # A replica needs this much memory for a key, beside its name and value.
@@ -141,10 +148,12 @@ class StoreBudget:
     ) -> None:
         """``measure(timeout_s)`` must fetch the store's usage, and cause ``update`` to be called with it."""
         self.usage = StoreUsage()
+        # The setting ``store_limit_bytes`` is None unless the user has chosen a limit.
         self.configured_bytes: int | None = None
         self._jobs: BudgetedJobs | None = None
         self._making_room: asyncio.Task[None] | None = None
-        self._durable_limit_bytes = DURABLE_LIMIT_BYTES
+        # The legacy limit keeps its default value if ``store_limit_bytes`` is set.
+        self._legacy_limit_bytes = DURABLE_LIMIT_BYTES
         self._is_etcd = False
         self._measure = measure
         self._clock = clock
@@ -161,34 +170,42 @@ class StoreBudget:
     def configure(self, config: NetworkConfig) -> None:
         self.configured_bytes = config.store_limit_bytes
         self._is_etcd = config.strong is not None
-        # Before there was ``store_limit_bytes``, programs have limited their jobs with ``durable_limit_bytes``.
         if config.store_limit_bytes is None:
-            self._durable_limit_bytes = config.durable_limit_bytes
+            self._legacy_limit_bytes = config.durable_limit_bytes
 
     def register_jobs(self, jobs: BudgetedJobs) -> None:
         self._jobs = jobs
 
+    # -- limits --------------------------------------------------------------------------------------------------------
+
     def assess(self, store: KeyValueStore) -> tuple[StoreUsage, Put | None]:
-        """The usage that this node announces as the Raft leader, and the write of ``FIRST_SIZE_KEY`` if that is due."""
+        """Compute the usage that this node, as the Raft leader, attaches to its replies.
+
+        If the store is large and has no first size yet, the second result is a write that records it. The caller
+        should propose that write.
+        """
         used_bytes = store.used_bytes + KEY_BYTES * len(store)
-        first_bytes = used_bytes
-        record = None
+        first_size = used_bytes
+        first_size_write = None
         if used_bytes > LARGE_STORE_BYTES:
             (found,) = store.read((Get(FIRST_SIZE_KEY),)).answers
             if isinstance(found, ReadResult) and found.items:
-                first_bytes = int.from_bytes(bytes(found.items[0].value)[:FIRST_SIZE_LENGTH])
+                first_size = int.from_bytes(bytes(found.items[0].value)[:FIRST_SIZE_LENGTH])
             else:
-                record = Put(FIRST_SIZE_KEY, used_bytes.to_bytes(FIRST_SIZE_LENGTH))
-        default_bytes = max(DEFAULT_LIMIT_BYTES, 2 * self._durable_limit_bytes, 2 * first_bytes)
-        return StoreUsage(used_bytes, self.configured_bytes or default_bytes), record
+                first_size_write = Put(FIRST_SIZE_KEY, used_bytes.to_bytes(FIRST_SIZE_LENGTH))
+        default_bytes = max(DEFAULT_LIMIT_BYTES, 2 * self._legacy_limit_bytes, 2 * first_size)
+        return StoreUsage(used_bytes, self.configured_bytes or default_bytes), first_size_write
 
     @property
     def function_limit_bytes(self) -> int:
         """The limit of one function's queue, and also that of its finished jobs."""
-        if self._durable_limit_bytes != DURABLE_LIMIT_BYTES:
-            return self._durable_limit_bytes // FUNCTION_DIVISOR
+        is_legacy_limit_set = self._legacy_limit_bytes != DURABLE_LIMIT_BYTES
+        if is_legacy_limit_set:
+            return self._legacy_limit_bytes // FUNCTION_DIVISOR
+        # Only a Raft leader announces a limit. With etcd, ``usage`` may have etcd's quota, which is not used here.
         announced_limit = 0 if self._is_etcd else self.usage.limit_bytes
-        return (self.configured_bytes or announced_limit or DEFAULT_LIMIT_BYTES) // FUNCTION_DIVISOR
+        store_limit = self.configured_bytes or announced_limit or DEFAULT_LIMIT_BYTES
+        return store_limit // FUNCTION_DIVISOR
 
     @property
     def guaranteed_retention_bytes(self) -> int:
@@ -196,25 +213,30 @@ class StoreBudget:
 
         Versions without a budget keep this much, so an upgrade deletes nothing until ``store_limit_bytes`` is set.
         """
-        return 0 if self.configured_bytes else self._durable_limit_bytes // FUNCTION_DIVISOR
+        return 0 if self.configured_bytes else self._legacy_limit_bytes // FUNCTION_DIVISOR
 
     @property
     def function_limit_setting(self) -> str:
         """The setting from which ``function_limit_bytes`` is derived."""
-        return "store_limit_bytes" if self._durable_limit_bytes == DURABLE_LIMIT_BYTES else "durable_limit_bytes"
+        is_legacy_limit_set = self._legacy_limit_bytes != DURABLE_LIMIT_BYTES
+        return "durable_limit_bytes" if is_legacy_limit_set else "store_limit_bytes"
+
+    # -- measurements --------------------------------------------------------------------------------------------------
 
     def update(self, usage: StoreUsage) -> None:
         """Record a measurement, and begin or end the warning."""
         self.usage = usage
         self._measured_at = self._clock()
         self._unmeasured_bytes = 0
+
         reason = ""
-        is_lowered = self._durable_limit_bytes < DURABLE_LIMIT_BYTES
+        is_legacy_limit_lowered = self._legacy_limit_bytes < DURABLE_LIMIT_BYTES
         if usage.is_nearly_full:
             reason = self._explain("and refuses new jobs, strong keys and actors at its limit")
             if self._jobs is not None and (self._making_room is None or self._making_room.done()):
                 self._making_room = self._tasks.supervise("making room in the store", self._jobs.make_room)
-        elif is_lowered and usage.used_bytes > max(self._durable_limit_bytes, SMALL_STORE_BYTES):
+        elif is_legacy_limit_lowered and usage.used_bytes > max(self._legacy_limit_bytes, SMALL_STORE_BYTES):
+            # The user has probably lowered that setting in order to limit the whole store.
             reason = (
                 f"the store uses {usage}, which exceeds this node's durable_limit_bytes. That setting does not limit "
                 "step results, strong keys or actors: set store_limit_bytes on all nodes"
@@ -222,6 +244,7 @@ class StoreBudget:
         self._warning.update(reason)
 
     def _explain(self, consequence: str) -> str:
+        """Build the message "the store uses X of Y, CONSEQUENCE: REMEDY"."""
         if self._is_etcd:
             return f"the etcd store uses {self.usage}, {consequence}: {ETCD_REMEDY}"
         return f"the Raft store uses {self.usage}, {consequence}: {RAFT_REMEDY}"
@@ -239,13 +262,20 @@ class StoreBudget:
             self._measurements.pop(timeout_s).set()
         return self.usage
 
-    async def admit(self, size: int, timeout_s: float) -> AbstractContextManager[str]:
-        """Reserve bytes while a block writes new work: ``with await budget.admit(size, timeout_s) as refusal``.
+    # -- admitting writes ----------------------------------------------------------------------------------------------
 
-        ``refusal`` is "" if the bytes fit, and otherwise the cause and remedy. The writes of a running job, and of
-        the handlers that it waits for, always fit. Raises ``MinorityPartition``. Every write passes here, and
-        ``asynccontextmanager`` would slow it measurably.
+    async def admit(self, size: int, timeout_s: float) -> AbstractContextManager[str]:
+        """Check that new work of ``size`` bytes fits into the store, and reserve that space while it is written.
+
+            with await budget.admit(size, timeout_s) as refusal:
+                if refusal:
+                    raise StoreFull(refusal)
+                ...
+
+        ``refusal`` is "" if the bytes fit, and otherwise names the cause and the remedy. The writes of a running job,
+        and of the handlers that it waits for, always fit. Raises ``MinorityPartition``.
         """
+        # Every write passes here, and ``asynccontextmanager`` would slow it measurably.
         if not size or is_job_work():
             return nullcontext("")
         size += KEY_BYTES
@@ -254,9 +284,9 @@ class StoreBudget:
         if is_outdated and self._is_etcd:
             await asyncio.sleep(min(ETCD_FLUSH_S, timeout_s / 4))
         # A write is refused only on the basis of a new measurement.
-        if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
+        if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._would_exceed_limit(size):
             await self.measure(timeout_s)
-            if self._exceeds(size):
+            if self._would_exceed_limit(size):
                 return nullcontext(self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more"))
         self._in_flight_bytes += size
         return _Reservation(self, size)
@@ -271,9 +301,11 @@ class StoreBudget:
 
         etcd keeps the replaced value until its next compaction, so every write makes it grow.
         """
-        return self._is_etcd or before is None or len(after) > max(len(before), SMALL_VALUE_BYTES)
+        if self._is_etcd or before is None:
+            return True
+        return len(after) > max(len(before), SMALL_VALUE_BYTES)
 
-    def _exceeds(self, size: int) -> bool:
+    def _would_exceed_limit(self, size: int) -> bool:
         return 0 < self.usage.limit_bytes < self.usage.used_bytes + self._in_flight_bytes + size
 
     async def close(self) -> None:

@@ -1,7 +1,15 @@
 """How each consistency level reads, writes and deletes its values. docs/reference/state.md has the details.
 
 STRONG uses the Raft store. EVENTUAL, CAUSAL and QUORUM use the weak store, whose keys are divided into *shards*. These
-three levels all work on the node's own copy of a shard, and differ in what they wait for.
+three levels all work on the node's own copy of a shard, and differ in what they wait for:
+
+| level    | an operation waits until                                                              |
+|----------|---------------------------------------------------------------------------------------|
+| EVENTUAL | this node has a copy of the shard                                                     |
+| CAUSAL   | the copy has the writes in this node's *causal history* (see ``causal_history.py``)   |
+| QUORUM   | a majority of the shard's *replicas*, the nodes that store it, has answered           |
+
+A variable named ``use`` is this node's handle for a shard, and ``number`` is a shard's number.
 
 A *dot* identifies one write, by its writer and a counter. An *epoch* numbers the agreed placement of shards on
 replicas. A *ticket* is the number that matches the answers of replicas to a request.
@@ -10,7 +18,7 @@ replicas. A *ticket* is the number that matches the answers of replicas to a req
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count
@@ -76,6 +84,7 @@ class Eventual:
         return use, await self._store.readable(use, timeout_s=wait_s, need=self._need(key))
 
     def _need(self, key: str) -> Need:
+        """The part of the shard that must be up to date for an access to ``key``. Here, it is that whole key."""
         return (key, None)
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
@@ -113,6 +122,7 @@ class Causal(Eventual):
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         use, shard = await self._caught_up_copy(state.state_id, timeout_s)
+        # The value carries the causal history. The older part of a long history goes into a compressed archive.
         causes = self._past.encode()
         archive = b""
         if len(causes) > CAUSES_BYTES:
@@ -126,6 +136,7 @@ class Causal(Eventual):
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         use, shard = await self._caught_up_copy(key, timeout_s)
         found = self._versioned.get(shard, key)
+        # The reader now depends on all that the key's writers had seen, and on their writes to the key.
         for archive in self._versioned.archives_of(shard, key):
             self._announcer.add(decode_archive(archive))
         for causes in self._versioned.causes_of(shard, key):
@@ -147,7 +158,9 @@ class Causal(Eventual):
         result = await operation()
         shard = self._store.shard(use)
         writes = _writes_in(shard, key)
-        # Peers would have to wait for a write that a crash has undone. If the disk fails, the level stays writable.
+
+        # Store this node's own writes before announcing them, or peers could wait for a write that a crash has undone.
+        # If the disk fails, they are announced anyway, so that CAUSAL values stay writable.
         is_stored = writes.get(shard.replica_id, 0) <= shard.committed_context.last_of(shard.replica_id)
         if not is_stored and self._store.committer.disk_error is None:
             with suppress(TimeoutError):
@@ -235,8 +248,8 @@ TICKET_BITS: Final = 20
 MIN_COPY_WAIT_S: Final = 2.0
 # A waiting operation checks at this interval whether enough replicas are up.
 POLL_S: Final = 0.1
-# It fails once too few replicas have been up for this long.
-GONE_S: Final = 0.5
+# The operation fails once too few replicas have been up for this long.
+OUTAGE_AFTER_S: Final = 0.5
 # A request that may have been lost is sent again to all replicas after this backoff.
 ASK_AGAIN: Final = Backoff(1.0)
 
@@ -289,16 +302,16 @@ class Quorum(Eventual):
         use, shard = await self._readable_copy(key, timeout_s)
         async with self._queued(use, timeout_s, _stored_bytes(shard, key)), self._time_limit(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
+            # The result is taken before the write-back, during which this node may make writes that no majority has.
+            # The write-back is in ``finally``, because ``ConcurrentWrites`` shows the values to the caller too.
             try:
-                # The value is read before the write-back, because later writes on this node may not be on others yet.
                 return self._versioned.get(shard, key)
             finally:
-                # Write the merged value back if this node's disk, or any replica that answered, has other items.
-                dots = shard.items(key).keys()
-                answered_dots = [answer.dots for answer in answers]
-                if shard.committed_items(key).keys() != dots or any(found != dots for found in answered_dots):
-                    removed = dict.fromkeys(dot for found in answered_dots for dot in sorted(found) if dot not in dots)
-                    await self.write_to_majority(use, key, timeout_s, removed)
+                merged_dots = shard.items(key).keys()
+                dots_by_replica = [answer.dots for answer in answers]
+                differs_on_own_disk = shard.committed_items(key).keys() != merged_dots
+                if differs_on_own_disk or any(dots != merged_dots for dots in dots_by_replica):
+                    await self.write_to_majority(use, key, timeout_s, _obsolete_dots(dots_by_replica, merged_dots))
 
     async def delete(self, key: str, timeout_s: float) -> None:
         use, shard = await self._readable_copy(key, timeout_s)
@@ -309,11 +322,16 @@ class Quorum(Eventual):
             self._store.wrote(use, key)
             await self.write_to_majority(use, key, timeout_s, removed)
 
+    # -- round trips ---------------------------------------------------------------------------------------------------
+
     async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
         """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``.
 
-        A replica with many writers reports only the removals of the writers that the request names. If an item of
-        another writer arrives meanwhile, and such a replica lacks it, only a full answer shows whether it was removed.
+        The request names the items that this node has. To save space, a replica of a shard with many writers gives a
+        *short answer*, which shows removals only for the writers of those items.
+
+        That is not always enough. Suppose that replica A answers with an item of another writer, and B's short answer
+        lacks it. B may have removed the item, or never have got it. The read is then repeated with full answers.
         """
         known = tuple(self._store.shard(use).items(key))
         answers = await self._read(use, key, timeout_s, known)
@@ -325,6 +343,8 @@ class Quorum(Eventual):
         return await self._read(use, key, timeout_s, None)
 
     async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
+        """Make one round trip. ``known`` has the dots of the local items, or is None to ask for full answers."""
+
         async def ask(ticket: int, operation: QuorumOperation) -> None:
             # This creates the node's copy if there is none, since the answers are merged into it.
             self._store.shard(use)
@@ -352,7 +372,7 @@ class Quorum(Eventual):
         """
         store = self._store
         operation = None
-        attempt_s = ASK_AGAIN.first_s
+        backoff_s = ASK_AGAIN.first_s
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
         async with self._time_limit(use, timeout_s), AsyncExitStack() as tickets:
@@ -373,10 +393,47 @@ class Quorum(Eventual):
                 if store.counts_own_copy(use.number, epoch):
                     operation.add(self._own)
 
-                has_majority = await self._wait_for_majority(use, operation, attempt_s)
+                has_majority = await self._wait_for_majority(use, operation, backoff_s)
                 if has_majority:
                     return operation.answers
-                attempt_s = ASK_AGAIN.longer(attempt_s)
+                backoff_s = ASK_AGAIN.longer(backoff_s)
+
+    async def _wait_for_majority(self, use: ShardUse, operation: QuorumOperation, backoff_s: float) -> bool:
+        """Wait until a majority has answered. Returns False to ask again, or raises ``MinorityPartition``."""
+        without_majority_s = 0.0
+        polls = 0
+        epochs = self._store.epochs
+        while not operation.tally.is_done:
+            try:
+                async with asyncio.timeout(POLL_S):
+                    await operation.changed.wait()
+            except TimeoutError:
+                is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
+                without_majority_s = 0.0 if is_possible else without_majority_s + POLL_S
+                polls += 1
+                # Asking again would only add to the load of a replica that is merely slow, so it gets much longer.
+                ask_again_after_s = backoff_s if self._may_need_resending(operation) else LOST_AFTER_S
+                if polls * POLL_S >= ask_again_after_s:
+                    return False
+                if without_majority_s > OUTAGE_AFTER_S:
+                    self._majority_missed_at = self._clock()
+                    raise self._no_majority(use.number) from None
+            # A refusal can arrive before this node knows the epoch that it names.
+            if max(operation.newer_epoch, epochs.number) > operation.epoch:
+                await epochs.wait_for(operation.newer_epoch)
+                return False
+        return True
+
+    def _may_need_resending(self, operation: QuorumOperation) -> bool:
+        """Whether waiting longer may be in vain.
+
+        That is so if a replica has refused the request, if a connection was interrupted since it was sent, or if the
+        mesh has an access policy, under which a replica may drop a request silently.
+        """
+        is_interrupted = operation.interruptions != self._store.replicator.interruptions
+        return operation.was_refused or is_interrupted or not self._store.access_check.is_open
+
+    # -- queueing, outages and timeouts --------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _queued(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
@@ -420,12 +477,12 @@ class Quorum(Eventual):
     def _record_outage(self, number: int, reason: str) -> None:
         """Record a failure for all shards with the same replicas, so that their queued operations fail at once.
 
-        Nothing is recorded if an operation on one of those shards has succeeded within ``GONE_S``.
+        Nothing is recorded if an operation on one of those shards has succeeded within ``OUTAGE_AFTER_S``.
         """
         replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
         affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
         now = self._clock()
-        if all(now - self._succeeded_at[other] > GONE_S for other in affected):
+        if all(now - self._succeeded_at[other] > OUTAGE_AFTER_S for other in affected):
             self._outages |= dict.fromkeys(affected, _QuorumOutage(now, reason))
 
     def _no_majority(self, number: int) -> MinorityPartition:
@@ -443,36 +500,15 @@ class Quorum(Eventual):
             cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
             raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
 
-    async def _wait_for_majority(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
-        """Wait until a majority has answered. Returns False to ask again, or raises ``MinorityPartition``."""
-        # Too few replicas have been up for this long.
-        missing_s = 0.0
-        polls = 0
-        epochs = self._store.epochs
-        while not operation.tally.is_done:
-            try:
-                async with asyncio.timeout(POLL_S):
-                    await operation.changed.wait()
-            except TimeoutError:
-                is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
-                missing_s = 0.0 if is_possible else missing_s + POLL_S
-                polls += 1
-                patience_s = attempt_s if self._may_be_unanswered(operation) else LOST_AFTER_S
-                if polls * POLL_S >= patience_s:
-                    return False
-                if missing_s > GONE_S:
-                    self._majority_missed_at = self._clock()
-                    raise self._no_majority(use.number) from None
-            # A refusal can arrive before this node knows the epoch that it names.
-            if max(operation.newer_epoch, epochs.number) > operation.epoch:
-                await epochs.wait_for(operation.newer_epoch)
-                return False
-        return True
 
-    def _may_be_unanswered(self, operation: QuorumOperation) -> bool:
-        """Whether a missing answer may have another cause than a slow replica. A policy drops requests silently."""
-        is_interrupted = operation.interruptions != self._store.replicator.interruptions
-        return operation.was_refused or is_interrupted or not self._store.access_check.is_open
+def _obsolete_dots(dots_by_replica: Iterable[set[Dot]], merged_dots: Container[Dot]) -> Iterable[Dot]:
+    """Return the dots of the items that some replica still has, although the merge has shown them to be removed."""
+    obsolete: dict[Dot, None] = {}
+    for replica_dots in dots_by_replica:
+        for dot in sorted(replica_dots):
+            if dot not in merged_dots:
+                obsolete[dot] = None
+    return obsolete
 
 
 def _stored_bytes(shard: Shard, key: str) -> int:
@@ -488,28 +524,31 @@ class QuorumOperation:
         self.epoch = epoch
         self.answers: list[ReadAnswer] = []
         self.was_refused = False  # A replica's answer to the last request did not count.
-        self.interruptions = 0  # This is the replicator's count at the time of that request.
+        self.interruptions = 0  # ``Replicator.interruptions`` had this value at the last request.
         # A replica has named this newer epoch when it refused the request.
         self.newer_epoch = 0
         # This event is set once a majority has answered, or there is a newer epoch.
         self.changed = asyncio.Event()
 
     def take(self, answer: QuorumAnswer) -> None:
-        """Handle a replica's answer. It counts if the replica knew an epoch that is not newer than this operation's.
-
-        Older nodes also answer if they know no epoch.
-        """
-        epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
-        if epoch > self.epoch:
-            self.newer_epoch = max(self.newer_epoch, epoch)
+        """Handle a replica's answer, which names the latest epoch that the replica knows."""
+        replica_epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
+        if replica_epoch > self.epoch:
+            # The shard may have other replicas now, so the operation must start again.
+            self.newer_epoch = max(self.newer_epoch, replica_epoch)
             self.changed.set()
-        # A replica that refuses has lost data, and does not count yet.
-        elif epoch and not isinstance(answer, QuorumRefused):
-            if isinstance(answer, ReadAnswered):
-                self.answers.append(answer.answer)
-            self.add(answer.node)
-        else:
+            return
+
+        # A replica refuses if it has lost data, for example. Older zmesh versions answer even before they know an
+        # epoch, and such an answer does not count either.
+        knows_no_epoch = replica_epoch == 0
+        if knows_no_epoch or isinstance(answer, QuorumRefused):
             self.was_refused = True
+            return
+
+        if isinstance(answer, ReadAnswered):
+            self.answers.append(answer.answer)
+        self.add(answer.node)
 
     def add(self, node: str) -> None:
         """Count a replica that has done what was asked."""
@@ -536,9 +575,9 @@ class Strong:
         if ttl_s is not None or seen is not None:
             raise UsageError("STRONG consistency does not support ttl_s or siblings: use a lock, or state.strong(key)")
         key = state.state_id
-        writer = f"{WRITER_PREFIX}{state.state_id}"
-        set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
-        txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer)))
+        writer_key = f"{WRITER_PREFIX}{state.state_id}"
+        set_writer = Put(writer_key, str(state.agent_id).encode()) if state.agent_id else Delete(writer_key)
+        txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer_key)))
         done = await self._store.commit(txn, timeout_s, None)
         _, _, *read_results = done.answers
         found = self._state_of(read_results)
@@ -547,25 +586,26 @@ class Strong:
         return found
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
+        done = await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)
+        found, writer_result = done.answers
         if isinstance(found, int) or not found.items:
             return None
         # If a large value was replaced before its chunks were loaded, its key is read again.
         item = await self._store.load(found.items[0], timeout_s) or await self._store.value(key, timeout_s)
-        return None if item is None else self._state_of((ReadResult((item,), more=False), writer))
+        return None if item is None else self._state_of((ReadResult((item,), more=False), writer_result))
 
     async def delete(self, key: str, timeout_s: float) -> None:
         await self._store.transact(Txn((), (Delete(key), Delete(f"{WRITER_PREFIX}{key}"))), timeout_s)
 
     def _state_of(self, answers: Sequence[int | ReadResult]) -> DistributedState | None:
         """Build a state from the results of reading a key and the key of its writer."""
-        value, writer = (answer.items if isinstance(answer, ReadResult) else () for answer in answers)
-        if not value:
+        value_items, writer_items = (answer.items if isinstance(answer, ReadResult) else () for answer in answers)
+        if not value_items:
             return None
-        item = value[0]
+        item = value_items[0]
         return DistributedState(
             state_id=item.key,
-            agent_id=int(writer[0].value) if writer else 0,
+            agent_id=int(writer_items[0].value) if writer_items else 0,
             version=item.version,
             vector_clock={"strong": item.mod_revision},
             data=item.value,

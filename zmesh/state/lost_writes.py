@@ -4,7 +4,17 @@ A CAUSAL read waits for every write in the node's causal history. A writer can a
 any replica has stored it, and such reads would then fail forever. To *give up* a write means to record that nobody
 should wait for it any more.
 
-A write is identified by its *dot*: the writer's replica id and a counter. ``number`` is always a shard's number.
+A write is identified by its *dot*: the writer's replica id and a counter. ``number`` is always a shard's number. A
+*replica id* is the name under which a node writes, and a node may have used several. A shard's *replicas* are the nodes
+that store it.
+
+A write that never arrives passes through these stages:
+
+1. It is *missing*: the causal history has it, but this node's copy of the shard does not. That is normal for a moment.
+2. It is *late* if it is still missing at the next check. This node tells the writer and the replicas about it.
+3. It is *overdue* after ``OVERDUE_S``, and is reported as an incident.
+
+A late write is given up as soon as no running node has it, and no absent node can be expected to return with it.
 """
 
 from __future__ import annotations
@@ -57,6 +67,7 @@ def key_of_losses(number: int) -> str:
 
 
 def _loss_of(number: int, shard: Shard, replica_id: str) -> LossRecord:
+    """Return the latest loss record of a writer, or an empty range if none of its writes was given up."""
     latest = LossRecord()
     for item in shard.part(key_of_losses(number), ItemKind.MAP, replica_id.encode()).values():
         if isinstance(item.value, bytes):
@@ -69,11 +80,12 @@ def missing_writes(number: int, shard: Shard, seen: Mapping[str, int]) -> dict[s
     """Return the entries of a version vector for which a copy lacks a write that has not been given up."""
     missing = {}
     for replica_id, counter in seen.items():
-        present = shard.context.vector.get(replica_id, 0)
-        if present < counter:
+        complete_up_to = shard.context.vector.get(replica_id, 0)
+        if complete_up_to < counter:
             loss = _loss_of(number, shard, replica_id)
-            # The copy may lack a write from before the lost range, or from after it.
-            if present < loss.survived or _last_missing(shard, Dot(replica_id, counter)) > loss.last:
+            # Only the lost range is excused. The copy must have the writes before that range, and those after it.
+            lacks_earlier_write = complete_up_to < loss.survived
+            if lacks_earlier_write or _last_missing(shard, Dot(replica_id, counter)) > loss.last:
                 missing[replica_id] = counter
     return missing
 
@@ -136,8 +148,9 @@ class LostWrites:
         self._store = store
         self._past = past
         self._announcer = announcer
-        # Before this time, a node that is not listed may have gone down just before this node started.
-        self._knows_absent_at = self._clock() + forget_after_s
+        # A member that went down just before this node started may be missing from the member list. From this time on,
+        # the mesh would have forgotten such a member anyway, so a node that is not listed counts as gone for good.
+        self._member_list_trusted_at = self._clock() + forget_after_s
         self._tasks = Tasks(runtime.incidents)
         self._watching: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -187,13 +200,14 @@ class LostWrites:
         if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
             return missing_writes(number, copy.shard, seen)
 
-        # Without a whole copy, only this node's own writes concern it, except those that its present counter covers.
+        # This node has no whole copy to compare with, so it looks only for its own writes.
         machine = self._store.replicator.machine
-        last = machine.last_dot(number) if machine is not None else None
-        own = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
-        if last is not None and own.get(last.replica_id, 0) <= last.counter:
-            own.pop(last.replica_id, None)
-        return own
+        last_write = machine.last_dot(number) if machine is not None else None
+        own_writes = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
+        # If the node's write counter has reached the announced one, no crash has undone writes under that replica id.
+        if last_write is not None and own_writes.get(last_write.replica_id, 0) <= last_write.counter:
+            own_writes.pop(last_write.replica_id, None)
+        return own_writes
 
     def _is_own(self, replica_id: str) -> bool:
         """Whether only this node has written under an id. Nodes without a disk pass their ids on."""
@@ -202,18 +216,19 @@ class LostWrites:
     def _find_late(self, number: int) -> list[Dot]:
         """Update a shard's awaited writes, and return those that were already missing at the last check."""
         now = self._clock()
-        before = self._awaited.pop(number)
+        awaited_before = self._awaited.pop(number)
+        counters_before = {replica_id: awaited.counter for replica_id, awaited in awaited_before.items()}
         copy = self._store.copies.get(number)
-        late = {replica_id: awaited.counter for replica_id, awaited in before.items()}
-        if copy is not None:
-            late = missing_writes(number, copy.shard, late)
+        not_arrived = counters_before if copy is None else missing_writes(number, copy.shard, counters_before)
 
-        # A write that is still missing keeps its times. Any other missing write is awaited from now on.
-        missing = self._missing(number)
-        for replica_id, counter in missing.items():
-            awaited = before[replica_id] if replica_id in late else _AwaitedWrite(counter, now, now)
+        missing_now = self._missing(number)
+        for replica_id, counter in missing_now.items():
+            if replica_id in not_arrived:
+                awaited = awaited_before[replica_id]
+            else:
+                awaited = _AwaitedWrite(counter, since=now, remind_at=now)
             self._awaited.setdefault(number, {})[replica_id] = awaited
-        return [Dot(replica_id, counter) for replica_id, counter in late.items() if replica_id in missing]
+        return [Dot(replica_id, counter) for replica_id, counter in not_arrived.items() if replica_id in missing_now]
 
     def _report_overdue(self) -> None:
         overdue = {
@@ -277,17 +292,25 @@ class LostWrites:
 
     def _may_give_up(self, number: int, replica_id: str) -> bool:
         """Whether this node gives up a write if none of the nodes that are up has it."""
+        if self._is_own(replica_id):
+            return self._may_give_up_own_write(number, replica_id)
+
+        # Only a replica decides about another node's write, and only if no node can return with that write.
+        copy = self._store.copies.get(number)
+        if copy is None or not copy.is_replica:
+            return False
+        return self._is_writer_gone(number, replica_id) and not self._absent_replicas(number)
+
+    def _may_give_up_own_write(self, number: int, replica_id: str) -> bool:
         copy = self._store.copies.get(number)
         machine = self._store.replicator.machine
-        if not self._is_own(replica_id):
-            is_replica = copy is not None and copy.is_replica
-            return is_replica and self._is_writer_gone(number, replica_id) and not self._absent_replicas(number)
         if machine is None or copy is None:
             return True  # The caller opens the copy, and asks again.
         if self._store.replicator.recovery.has_stored_writes(number, copy.shard, replica_id):
             return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
-        # If this node could not open its disk, that disk may have the write.
-        return not machine.is_ephemeral and not self._absent_replicas(number)
+        if machine.is_ephemeral:
+            return False  # This node could not open its disk, and that disk may have the write.
+        return not self._absent_replicas(number)
 
     def _is_writer_gone(self, number: int, replica_id: str) -> bool:
         """Whether a write can no longer be expected from its writer.
@@ -299,7 +322,7 @@ class LostWrites:
         node = self._members.get(writer)
         is_long_missing = now - self._awaited[number][replica_id].since >= LOST_WRITE_S
         if node is None:
-            may_return_with_disk = now < self._knows_absent_at and is_id_of_disk(replica_id)
+            may_return_with_disk = now < self._member_list_trusted_at and is_id_of_disk(replica_id)
             return is_long_missing and not may_return_with_disk
         if node.is_expelled:
             return True
@@ -309,32 +332,41 @@ class LostWrites:
             # The write is from an earlier process, or from an unknown node to which this one has passed its id.
             return is_long_missing
         if node.liveness is not NodeStatus.DISCONNECTED:
-            return False
+            return False  # The writer is only suspected, and may answer again.
         dead_since = self._dead_since.setdefault(writer, now)
         return now - dead_since >= LOST_WRITE_S
 
     def _absent_replicas(self, number: int) -> list[str]:
         """The nodes that are down, and that may return with writes to a shard that no other replica has got."""
         shard_map = self._store.shard_map
+        absent = self._absent_nodes_with_disks()
+        replica_groups = shard_map.quorum_groups(number)
+        if absent and shard_map.epoch is None:
+            # Until the mesh has agreed on a placement (an *epoch*), the shard map uses only nodes that are up. So work
+            # out where the shard would be if the absent nodes were up too.
+            replicas_by_shard = replicas_in((*shard_map.candidates, *absent.values()))
+            replica_groups = [replicas_by_shard[number]]
+        return [node for node in chain(*replica_groups) if node in absent]
+
+    def _absent_nodes_with_disks(self) -> dict[str, PlacementCandidate]:
+        """Return the nodes that are down and may return with their disks, by name."""
+        shard_map = self._store.shard_map
         absent = {
             name: PlacementCandidate(name, node.record.zone)
             for name, node in self._members.items()
             if not shard_map.is_up(name) and not node.has_left and _has_disk(node.record)
         }
-        if self._clock() < self._knows_absent_at:
-            known = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
-            absent |= {candidate.node: candidate for candidate in known if candidate.node not in self._members}
-        groups = shard_map.quorum_groups(number)
-        if absent and shard_map.epoch is None:
-            # Without an epoch, the shard map lists only nodes that are up.
-            groups = [replicas_in((*shard_map.candidates, *absent.values()))[number]]
-        return [node for node in chain(*groups) if node in absent]
+        if self._clock() < self._member_list_trusted_at:
+            # Add the nodes that are known to have stored shards, but that this process has never met.
+            storing = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
+            absent |= {candidate.node: candidate for candidate in storing if candidate.node not in self._members}
+        return absent
 
     def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
         """Record a writer's missing writes up to ``dot`` as lost, wake the waiting reads, and report the loss."""
         store = self._store
         last = max(_last_missing(shard, dot), _loss_of(number, shard, dot.replica_id).last)
-        record = LossRecord(last, shard.context.vector.get(dot.replica_id, 0))
+        record = LossRecord(last, survived=shard.context.vector.get(dot.replica_id, 0))
         key = key_of_losses(number)
         if dot.replica_id == shard.replica_id:
             _skip_to(shard, last)

@@ -47,17 +47,27 @@ class _Turn:
         self.loop_start: Target | None = None
 
 
-# The turn in which the current handler was first due to yield, and the time of that.
-_HANDLER_DUE: Final[ContextVar[tuple[_Turn, float] | None]] = ContextVar("zmesh_state_due", default=None)
+# The current message handler first had its yield postponed in this turn, and at this time.
+_FIRST_POSTPONEMENT: Final[ContextVar[tuple[_Turn, float] | None]] = ContextVar("zmesh_state_due", default=None)
 
 
 class StatePacer:
     """Decides when a task that keeps using the weak store must yield to the event loop.
 
     Operations on this node's copy do not suspend, but replication needs the event loop. Programs also rely on no other
-    task running between a read and the write that is based on it. So the pacer divides a task's operations into *runs*
-    of only reads or only writes. A task that has held the event loop for long yields before its next run of reads, and
-    never before a run of writes. A run is interrupted only if it is long by itself, and if possible where it repeats.
+    task running between a read and the write that is based on it.
+
+    So the pacer tries to yield between two iterations of the program's loop, which it recognizes from the operations:
+
+    | the loop's operations             | the task yields                    | once it has run for  |
+    |-----------------------------------|------------------------------------|----------------------|
+    | read a, write a, read a, write a  | before a read that follows a write | ``YIELD_AFTER_S``    |
+    | write a, write b, write a         | before "a", the first to repeat    | ``YIELD_AFTER_S``    |
+    | write a, write a, write a         | after a write                      | ``YIELD_AFTER_S``    |
+    | write a, write b, write c         | anywhere, since nothing repeats    | ``LONG_RUN_S``       |
+
+    A loop of only reads is treated like one of only writes, but always yields before a read. The store wraps each
+    write like this, and a read needs only the first check:
 
         if pacer.must_yield((key, None), is_write=True):
             await pacer.pause()
@@ -87,6 +97,7 @@ class StatePacer:
             return False
         self._repeated_write = None
 
+        # Continue this task's turn, or begin a new one.
         task_id = id(asyncio.current_task(self._loop))
         turn = self._turn
         if turn is None or turn.task_id != task_id:
@@ -94,10 +105,11 @@ class StatePacer:
             turn = _Turn(task_id, now, is_write)
             self._begin_turn(turn)
 
-        is_due = False
-        # A new run begins. Yielding is safe before a run of reads, but not between reads and the following writes.
-        if is_write != turn.is_writing:
-            is_due = not is_write and now - turn.began_at >= YIELD_AFTER_S
+        # Yielding is safe before a run of reads, but not between reads and the writes that follow them.
+        wants_to_yield = False
+        begins_new_run = is_write != turn.is_writing
+        if begins_new_run:
+            wants_to_yield = not is_write and now - turn.began_at >= YIELD_AFTER_S
             turn.begin_run(now, is_write)
         turn.run_length += 1
 
@@ -111,11 +123,16 @@ class StatePacer:
         # A long run yields at the start of its loop body. After ``LONG_RUN_S``, it may yield anywhere.
         if run_s >= YIELD_AFTER_S:
             may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
-            is_due = target == turn.loop_start or may_yield_anywhere
+            wants_to_yield = target == turn.loop_start or may_yield_anywhere
         elif is_write and turn.loop_start is not None:
+            # A loop of writes has time left, so it may take the shortcut above until that time is up.
             self._repeated_write = target
             self._repeat_until = turn.run_began_at + YIELD_AFTER_S
-        if not is_due or _is_short_handler(turn, now):
+
+        if not wants_to_yield:
+            return False
+        is_postponed = _postpone_for_handler(turn, now)
+        if is_postponed:
             return False
 
         # The task yields, before or after this operation. The search for the start of its loop begins again.
@@ -134,6 +151,8 @@ class StatePacer:
                     await self._committer.wait_until_committed()
         for _ in range(PAUSE_TICKS):
             await asyncio.sleep(0)
+
+        # The pause has ended the turn. Resume it with new times, so that the pacer remembers the current run.
         if turn is not None:
             turn.began_at = self._clock()
             turn.run_began_at = turn.began_at
@@ -141,6 +160,7 @@ class StatePacer:
 
     def _begin_turn(self, turn: _Turn) -> None:
         if self._turn is None:
+            # The event loop can run this callback only after the task has suspended, which is what ends a turn.
             asyncio.get_running_loop().call_soon(self._end_turn)
         self._turn = turn
         self.must_yield_after_write = False
@@ -150,16 +170,17 @@ class StatePacer:
         self._repeated_write = None
 
 
-def _is_short_handler(turn: _Turn, now: float) -> bool:
-    """Whether the caller is a message handler that must not yield yet, because the next message would overtake it.
+def _postpone_for_handler(turn: _Turn, now: float) -> bool:
+    """Postpone a yield if the caller is a message handler. Returns whether the yield is postponed.
 
-    Successive handlers may share a task, so only a context variable can tell one long handler from many short ones.
+    If a handler yields, the next message can overtake it. So a handler gets another ``LATE_YIELD_AFTER_S`` to finish.
+    That time is kept in a context variable, and not in the turn, because many short handlers may share one task.
     """
-    # This context variable is set only within a message handler.
-    if OVERDRAWN.get() is None:
+    is_in_handler = OVERDRAWN.get() is not None
+    if not is_in_handler:
         return False
-    due_turn, due_at = _HANDLER_DUE.get() or (None, now)
-    if due_turn is not turn:
-        _HANDLER_DUE.set((turn, now))
+    postponed_turn, postponed_at = _FIRST_POSTPONEMENT.get() or (None, now)
+    if postponed_turn is not turn:
+        _FIRST_POSTPONEMENT.set((turn, now))
         return True
-    return now - due_at < LATE_YIELD_AFTER_S
+    return now - postponed_at < LATE_YIELD_AFTER_S

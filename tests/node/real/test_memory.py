@@ -13,7 +13,7 @@ TIMINGS = replace(PRESETS["patient"].timings, forget_after_s=1.0)
 VISITORS = {"first", "second", "third"}
 BOUNDED = {
     *("RulingExchange.digests", "Rulings._members", "SelfState.seeds"),  # by a fixed limit
-    "GroupRequests._lost",  # pruned when the next node is lost
+    "GroupRequests._disconnected_at",  # pruned when the next node is lost
     "MeshInventory._to_ask",  # a late notice stays until the next exchange
     "ReplicaHost._storage_by_node",  # mirrors the home directory
 }

@@ -30,7 +30,7 @@ from zmesh.state.strong.voters import SHORTLIST
 # A voter must be gone for this long before requests fail because of it.
 GONE_S: Final = 1.0
 # Errors no longer name a member that has been gone for this long, provided that others are up.
-KNOWN_S: Final = 3600.0
+FORGET_MEMBER_S: Final = 3600.0
 # A new node may need this long to meet the others. Until then, it reports none as missing.
 MEETING_S: Final = 3.0
 # A store that is in doubt is checked at this interval.
@@ -157,25 +157,6 @@ class QuorumMonitor:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
         return any(map(self._placement.current.has_heir, self.known))
 
-    def explain_startup(self) -> str:
-        """Explain the delay if running nodes are about to create the store or to take it over. Otherwise return ""."""
-        if self.is_to_be_created:
-            return NO_REPLICA
-        awaited = self._awaited_voters()
-        if not awaited:
-            return ""
-        advice = self._name_last_host(awaited[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
-        return f"the Raft store is starting: no process has opened the replica {', '.join(awaited)} yet{advice}"
-
-    def _name_last_host(self, member: str) -> str:
-        """A further sentence for an error, about the process that may still have a replica's lock; or ""."""
-        if member in self.lock_holders:
-            return f". It is locked by {self.lock_holders[member]}: if that process is suspended, resume it or kill it"
-        host = self._last_hosts.get(member, "")
-        if host and host not in self._placement.current.nodes:
-            return f". It last ran in {host}: if that process is suspended, resume it or kill it"
-        return ""
-
     def _awaited_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
@@ -204,29 +185,60 @@ class QuorumMonitor:
         others = [record for record in self._registry.records_up() if not record.client and record.node_id != self._own]
         return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:INFORMANTS]]
 
+    # -- whether a majority is up --------------------------------------------------------------------------------------
+
     def missing(self, voters: Sequence[str]) -> list[str]:
         """Return the voters whose absence costs the store its majority, or an empty list if it has a majority.
 
-        If ``voters`` is empty, the voters that this node knows are used. A new node reports none as missing before it
-        has met the other nodes.
+        A caller passes the ``voters`` that a member has just named, or none to use this node's own knowledge. A new
+        node reports none as missing before it has met the other nodes.
         """
-        # An unconfirmed list is weak evidence, so the node first takes more time to find the other machines.
-        if not voters and self._are_voters_unconfirmed and self.voters:
-            if not self._has_met_all():
-                return []
-            gone = [name for name in self.voters if not self._may_be_up(name)]
-            return gone if 2 * len(gone) >= len(self.voters) else []
+        if voters:
+            names = voters
+            needed = len(voters) // 2 + 1
+        elif not self.voters:
+            # Nobody has named the voters. Any member might be the only one, so all members must be gone.
+            names = list(self._seen_at)
+            needed = 1
+        elif self._are_voters_unconfirmed:
+            return self._missing_unconfirmed_voters()
+        else:
+            names = self.voters
+            needed = len(self.voters) // 2 + 1
 
-        # If no voters are known, the members stand in for them. ``majority`` is then 1, so all of them must be gone.
-        voters = voters or self.voters
-        names = voters or list(self._seen_at)
         if not self._peers.are_met():
             return []
         gone = [name for name in names if not self._was_up_recently(name)]
-        majority = len(voters) // 2 + 1
-        if len(names) - len(gone) < majority:
-            return gone
-        return []
+        up_count = len(names) - len(gone)
+        return gone if up_count < needed else []
+
+    def _missing_unconfirmed_voters(self) -> list[str]:
+        """Like ``missing``, for a list that may be outdated. The node first takes more time to find other machines."""
+        if not self._had_time_to_meet_all():
+            return []
+        gone = [name for name in self.voters if not self._may_be_up(name)]
+        return gone if 2 * len(gone) >= len(self.voters) else []
+
+    @property
+    def has_majority(self) -> bool | None:
+        """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
+        if self.absence:
+            return False
+        if self.voters and not self._are_voters_unconfirmed:
+            if not self._peers.are_met():
+                return None
+            return not self.missing(voters=())
+
+        # The voters are unknown, so estimate from the members that this node has seen.
+        member_count = len(self._seen_at)
+        if not member_count:
+            return None
+        up_count = sum(map(self._was_up_recently, self._seen_at))
+        if member_count == 2 and up_count == 1:
+            return None  # Either of the two may be the only voter.
+        # Some members may have replaced others, so not all of them count as voters.
+        likely_voter_count = min(member_count, USUAL_VOTERS)
+        return up_count > likely_voter_count // 2
 
     def _was_up_recently(self, node_id: str) -> bool:
         was_seen = self._clock() - self._seen_at.get(node_id, self._started_at) <= GONE_S
@@ -239,18 +251,20 @@ class QuorumMonitor:
         """See ``InitialSync.relay_setup_s``."""
         return self._peers.relay_setup_s()
 
-    def _has_met_all(self) -> bool:
+    def _had_time_to_meet_all(self) -> bool:
         """Whether this node, or an older one on its machine, has had time to find the other machines."""
         if not self._peers.is_complete():
             return False
         placement = self._placement.current
         own = placement.up[self._own]
-        near = (own, *placement.on_machine_of(own).values())
-        oldest_ms = min(record.incarnation for record in near if record.machine == own.machine)
+        local_nodes = (own, *placement.on_machine_of(own).values())
+        oldest_ms = min(record.incarnation for record in local_nodes if record.machine == own.machine)
         # An incarnation is normally a start time in milliseconds.
         head_start_s = (own.incarnation - oldest_ms) / 1000
         oldest_uptime_s = self._clock() - self._started_at + head_start_s
         return oldest_uptime_s > MEETING_S
+
+    # -- explanations for errors and for ``zmesh doctor`` --------------------------------------------------------------
 
     @property
     def absence(self) -> str:
@@ -262,18 +276,22 @@ class QuorumMonitor:
         if self._is_leaderless():
             return self.explain()
         if self._clock() - self._unopened_since > OPENING_S and self._needs_unopened_replicas():
-            last_host = ""
-            if awaited := self._awaited_voters():
-                member = awaited[0]
-                if member in self.lock_holders:
-                    return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
-                last_host = self._name_last_host(member)
-            return (
-                f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
-                f"its replica{last_host}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
-                "machines; if the files are lost, run 'zmesh raft recover'"
-            )
+            return self._explain_unopened_replicas()
         return ""
+
+    def _explain_unopened_replicas(self) -> str:
+        hint = ""
+        awaited = self._awaited_voters()
+        if awaited:
+            member = awaited[0]
+            if member in self.lock_holders:
+                return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
+            hint = self._hint_at_last_host(member)
+        return (
+            f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
+            f"its replica{hint}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
+            "machines; if the files are lost, run 'zmesh raft recover'"
+        )
 
     def explain(self) -> str:
         """Why the store has no leader, as far as this node knows."""
@@ -286,8 +304,27 @@ class QuorumMonitor:
             "doctor' on their machines: they may be unable to reach each other, or to write their files"
         )
 
+    def explain_startup(self) -> str:
+        """Explain the delay if running nodes are about to create the store or to take it over. Otherwise return ""."""
+        if self.is_to_be_created:
+            return NO_REPLICA
+        awaited = self._awaited_voters()
+        if not awaited:
+            return ""
+        advice = self._hint_at_last_host(awaited[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
+        return f"the Raft store is starting: no process has opened the replica {', '.join(awaited)} yet{advice}"
+
+    def _hint_at_last_host(self, member: str) -> str:
+        """A further sentence for an error, about the process that may still have a replica's lock; or ""."""
+        if member in self.lock_holders:
+            return f". It is locked by {self.lock_holders[member]}: if that process is suspended, resume it or kill it"
+        host = self._last_hosts.get(member, "")
+        if host and host not in self._placement.current.nodes:
+            return f". It last ran in {host}: if that process is suspended, resume it or kill it"
+        return ""
+
     def why_not_voting(self, *, has_leader: bool) -> str:
-        """Why this machine's voter is of no use, or "". ``has_leader`` says whether a replica here knows the leader.
+        """Why this machine's voter cannot vote, or "". ``has_leader`` says whether a replica here knows the leader.
 
         After a restart of all machines, waiting for the other voters is no fault: an orchestrator may start the next
         machine only when this one is ready.
@@ -297,30 +334,10 @@ class QuorumMonitor:
             return ""
         if set(own).isdisjoint(self.members_up()):
             return f"no process has opened the Raft replica {own[0]}: if this lasts, run 'zmesh doctor'"
-        is_first_up = not self._has_seen_leader and self._has_met_all() and not all(map(self.is_up, self.voters))
-        return "" if is_first_up else self.explain()
-
-    @property
-    def has_majority(self) -> bool | None:
-        """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
-        if self.absence:
-            return False
-        if self.voters and not self._are_voters_unconfirmed:
-            if not self._peers.are_met():
-                return None
-            return not self.missing(voters=())
-
-        known = len(self._seen_at)
-        if not known:
-            return None
-        # The voters are unknown, so estimate from the members. With one of two members up, the answer is unknown,
-        # because either may have no vote. With more members, some may have replaced others, so assume at most
-        # ``USUAL_VOTERS`` voters.
-        up = sum(map(self._was_up_recently, self._seen_at))
-        needed = min(known, USUAL_VOTERS) // 2 + 1
-        if known == 2 and up == 1:
-            return None
-        return up >= needed
+        awaits_other_machines = (
+            not self._has_seen_leader and self._had_time_to_meet_all() and not all(map(self.is_up, self.voters))
+        )
+        return "" if awaits_other_machines else self.explain()
 
     # -- updates -------------------------------------------------------------------------------------------------------
 
@@ -348,23 +365,23 @@ class QuorumMonitor:
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
-        # Note which members are up.
+        # Step 1: note which members are up.
         records = self._placement.current.member_records()
         members = [record.node_id for record in records]
-        before = self._members_before
+        previous_members = self._members_before
         self._members_before = members
         # The last call may be long ago, and the members that were up then have been up until now.
-        self._seen_at |= dict.fromkeys(before, now)
+        self._seen_at |= dict.fromkeys(previous_members, now)
         if members:
-            lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
-            self._seen_at = lately | dict.fromkeys(members, now)
+            recently_seen = {name: at for name, at in self._seen_at.items() if now - at < FORGET_MEMBER_S}
+            self._seen_at = recently_seen | dict.fromkeys(members, now)
 
-        # Update the voters, and remember where each of them runs.
+        # Step 2: update the voters, and remember where each of them runs.
         previous_voters = self.voters
         has_leader = self._update_voters(records, status, member)
         if has_leader:
             self._has_seen_leader = True
-        if members != before or previous_voters != self.voters:
+        if members != previous_members or previous_voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()
         hosts = self._placement.current.hosts
@@ -372,7 +389,7 @@ class QuorumMonitor:
             name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in self.known
         }
 
-        # Time how long the voters have been up without opening their replicas. The time does not count while this node
+        # Step 3: time how long the voters have been up without opening their replicas. No time counts while this node
         # is opening one, because checking or converting a large file takes longer than ``OPENING_S``.
         lacks_majority = bool(self.missing(voters=()))
         is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.known)
@@ -381,22 +398,22 @@ class QuorumMonitor:
         else:
             self._unopened_since = inf
 
-        # Without members there is no check, because that would ask a node to create the store.
+        # Step 4: send a check if the leader or the majority seems to be gone. If no member is up, a check would ask
+        # some node to create a new store, so the missing majority alone counts as a failed check.
         if not members:
             self._has_check_failed = lacks_majority
             return bool(self.known)
         if not lacks_majority:
             self._has_check_failed = False
-
-        # Check the store if its leader or its majority seems to be gone.
         is_check_due = now >= self._next_check_at
         has_replica = status is not None
         if has_replica:
             doubts_leader = not has_leader and is_check_due
         else:
             placement = self._placement.current
-            # Unless the leader announces the voters, this node cannot tell whether a member that is gone had a vote.
-            may_have_lost_voter = not set(before).issubset(members) and not placement.has_leader
+            # If no leader announces the voters, only a check can show whether a member that has just gone was needed.
+            has_lost_member = not set(previous_members).issubset(members)
+            may_have_lost_voter = has_lost_member and not placement.has_leader
             # While records are still arriving, the leader's may be among them.
             lacks_leader = not has_leader and self._peers.has_all_records()
             doubts_leader = may_have_lost_voter or (lacks_leader and is_check_due)
@@ -407,13 +424,14 @@ class QuorumMonitor:
         if doubts_leader or (lacks_majority and is_check_due):
             self._start_check()
 
+        # The store also stays in doubt for a while after each change, and until the voters are being saved.
         is_settled = (
             now > self._changed_at + MEETING_S
             and self._peers.is_complete()
             and self._saved_voters == tuple(sorted(self.known))
         )
         may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
-        return may_be_absent or not (has_leader and is_settled)
+        return may_be_absent or not has_leader or not is_settled
 
     def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
         """Take the voters from the best available source. Returns whether the store seems to have a leader."""

@@ -5,7 +5,13 @@ only receives the log. Short-lived voters would take the majority with them when
 for a *probation* time before they get a vote.
 
 A *spare* node is one that could replace a voter. A node is *relayed* if the voters can reach it only through a relay,
-which makes it a worse voter.
+which makes it a worse voter. An operator can *add* a node, so that it votes whenever it is up, or *remove* it.
+
+A new node gets its vote in these stages:
+
+1. It has been up for ``settle_s``, and can become a learner.
+2. It has passed its probation, which lasts up to ``stay_s``.
+3. It has *caught up*: it has almost the whole log. It now gets a vote if ``choose_voters`` picks it.
 
 Start reading at ``choose_voters``, which picks the ideal voters from a list of nodes, regardless of time.
 ``VoterPlanner.plan_next`` adds the delays, and moves the group towards that ideal in safe steps.
@@ -40,6 +46,8 @@ MIN_VOTERS: Final = 3
 # Above this many members, former voters lose their replicas, because the leader sends each write to all members.
 MAX_MEMBERS: Final = 16
 MAX_PAST_VOTERS: Final = 64
+# A node's *seniority* is its index among the past voters. Any other node has this value, which sorts after them all.
+NEVER_VOTED: Final = MAX_PAST_VOTERS
 SHORTLIST: Final = 32  # The planner runs several times per second, so it considers only about so many machines.
 # The probation of a former voter is the time that it was away, divided by this number.
 PROBATION_DIVISOR: Final = 5
@@ -51,6 +59,7 @@ RANKS: Final[Mapping[int, int]] = {
     VoterPreference.UNNAMED: 1,
     VoterPreference.WORKER: 2,
 }
+# A node that refuses to vote ranks last.
 NEVER_RANK: Final = 3
 
 
@@ -71,6 +80,9 @@ class VoterSettings(Struct, frozen=True):
     together_s: float = 5.0
     # A voter that needs relays keeps its vote for this long, because relays outlast a short fault by some seconds.
     relayed_s: float = 20.0
+
+
+# -- the inputs: running nodes, and what the store remembers -----------------------------------------------------------
 
 
 class AvailableNode(NamedTuple):
@@ -208,13 +220,117 @@ class VoterPlan(NamedTuple):
 
     def seniority(self, name: str) -> int:
         """A sort key that is lower for a node that got its first vote earlier."""
-        return self.past_voters.index(name) if name in self.past_voters else MAX_PAST_VOTERS
+        return self.past_voters.index(name) if name in self.past_voters else NEVER_VOTED
 
     def seniority_of_machine(self, name: str) -> int:
         """Like ``seniority``, but for the node's machine, whose nodes may swap their numbers when they restart."""
         machines = [past_voter.partition("/")[0] for past_voter in self.past_voters]
         machine = name.partition("/")[0]
-        return machines.index(machine) if machine in machines else MAX_PAST_VOTERS
+        return machines.index(machine) if machine in machines else NEVER_VOTED
+
+
+# -- the ideal voters --------------------------------------------------------------------------------------------------
+
+
+def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: int) -> list[str]:
+    """Choose an odd number of voters. An even number would need a larger majority, and tolerate no more failures.
+
+    ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
+    loss of only one particular machine, which is no better than votes on one. So with fewer than three machines, all
+    votes go to the best machine. A relayed node votes only if no other node can, or if an operator has added it.
+    """
+    allowed = sorted(filter(voter_plan.may_vote, nodes), key=voter_plan.preference)
+    if not allowed:
+        return []
+    added = [node for node in allowed if voter_plan.is_added(node.name)]
+
+    # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
+    worst_rank = max(allowed[0].rank, RANKS[VoterPreference.UNNAMED])
+    has_direct = not all(node.is_relayed for node in allowed)
+    candidates = []
+    for node in allowed:
+        if node in added:
+            candidates.append(node)
+        elif node.is_relayed and has_direct:
+            continue
+        elif node.rank <= worst_rank:
+            candidates.append(node)
+        elif voter_plan.seniority_of_machine(node.name) < NEVER_VOTED:
+            # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
+            candidates.append(node)
+
+    # Spread the votes over machines. If there are too few machines, use only the best one.
+    chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
+    if len(chosen) < MIN_VOTERS:
+        first = chosen[0]
+        chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
+        chosen = chosen[: count or MIN_VOTERS]
+
+    # The number of voters must be odd. Four chosen nodes make three voters. But every node that the operator has added
+    # should vote, so four added nodes make five voters, and the next best node fills the gap.
+    added_rounded_up = len(added) if len(added) % 2 else len(added) + 1
+    size = max(_round_down_to_odd(len(chosen)), added_rounded_up)
+    fillers = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
+    best_first = list(dict.fromkeys(node.name for node in (*added, *chosen, *fillers, *allowed)))
+    possible_size = _round_down_to_odd(min(size, len(best_first)))
+    return best_first[:possible_size]
+
+
+def shortlist(
+    nodes: list[AvailableNode], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
+) -> list[AvailableNode]:
+    """Drop the nodes that have no prospect of a vote. ``members`` stay, and so does the highest ``voter_count``."""
+    if len(nodes) <= SHORTLIST:
+        return nodes
+    ranked = sorted(
+        nodes, key=lambda node: (not may_hold(node.name), not voter_plan.may_vote(node), voter_plan.preference(node))
+    )
+    # Votes are spread over machines and zones, so the best nodes overall are not enough.
+    kept = set(_interleave_zones(ranked)[:SHORTLIST])
+    kept.update(node.name for node in ranked[:SHORTLIST])
+    kept.add(max(ranked, key=lambda node: node.voter_count).name)
+    return [node for node in nodes if node.name in kept or node.name in members]
+
+
+def _interleave_zones(ranked: Sequence[AvailableNode]) -> list[str]:
+    """Name the best node of each machine: first for each zone's best machine, then for its second best, and so on."""
+    sort_keys: dict[str, tuple[int, int, str]] = {}
+    machines_in_zone = Counter[str]()
+    for overall_place, node in enumerate(ranked):
+        if node.machine not in sort_keys:
+            machines_in_zone[node.zone] += 1
+            place_in_zone = machines_in_zone[node.zone]
+            sort_keys[node.machine] = place_in_zone, overall_place, node.name
+    return [name for _, _, name in sorted(sort_keys.values())]
+
+
+def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, max_count: int) -> list[AvailableNode]:
+    """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
+    firsts: dict[str, AvailableNode] = {}
+    seniority: dict[str, int] = {}
+    for node in nodes:
+        firsts.setdefault(node.machine, node)
+        seniority[node.machine] = min(
+            seniority.get(node.machine, NEVER_VOTED), voter_plan.seniority_of_machine(node.name)
+        )
+    others = list(firsts.values())
+    chosen = list[AvailableNode]()
+    while others and len(chosen) < max_count:
+        zones = [node.zone for node in chosen]
+        best = min(
+            others,
+            key=lambda node: (not voter_plan.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
+        )
+        others.remove(best)
+        chosen.append(best)
+    return chosen
+
+
+def _round_down_to_odd(number: int) -> int:
+    return number if number % 2 else number - 1
+
+
+# -- moving the group towards the ideal, over time ---------------------------------------------------------------------
 
 
 class _RelayedNodes:
@@ -343,7 +459,7 @@ class VoterPlanner:
         for name in voters:
             self._voter_last_up_at.setdefault(name, began_at)
 
-        # The last call may be long ago, and the nodes that were up then have been up until now.
+        # ``_up_since`` still lists the nodes of the last call. That may be long ago, and they have been up until now.
         self._voter_last_up_at |= {name: now for name in self._voter_last_up_at if name in self._up_since}
         self._requested_counts |= {
             name: _CountRequest(request.count, now)
@@ -358,9 +474,7 @@ class VoterPlanner:
                     self._downtime_s[node.name] = now - self._voter_last_up_at[node.name]
                 self._voter_last_up_at[node.name] = now
         if len(self._voter_last_up_at) > MAX_PAST_VOTERS:
-            oldest = min(self._voter_last_up_at, key=self._voter_last_up_at.__getitem__)
-            del self._voter_last_up_at[oldest]
-            self._downtime_s.pop(oldest, None)
+            self._forget_longest_absent_voter()
 
         self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
         running = self._up_since
@@ -378,13 +492,21 @@ class VoterPlanner:
             node.name: _CountRequest(node.voter_count, now) for node in available if node.voter_count
         }
 
+    def _forget_longest_absent_voter(self) -> None:
+        name = min(self._voter_last_up_at, key=self._voter_last_up_at.__getitem__)
+        del self._voter_last_up_at[name]
+        self._downtime_s.pop(name, None)
+
     @property
     def requested_count(self) -> tuple[int, str]:
         """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
         return max(((request.count, name) for name, request in self._requested_counts.items()), default=(0, ""))
 
     def _max_voters(self, voters: Sequence[str]) -> int:
-        """The ``count`` for ``choose_voters``. Only the setting of a voter can reduce the number of voters."""
+        """Return the number of voters that nodes are configured for, or 0 if none has that setting.
+
+        Any node can raise the number. It falls below the present number only if one of the voters has the setting.
+        """
         count, _ = self.requested_count
         if not count or any(name in self._requested_counts for name in voters):
             return count
@@ -413,8 +535,12 @@ class VoterPlanner:
     ) -> PlannedMembers | None:
         """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
 
-        ``is_ready`` says which learners have almost the whole log. ``damaged`` members are removed at once. If the
-        leader is leaving, it counts as damaged, and its ``successors`` need not prove that they stay.
+        Args:
+            present: The group's members now.
+            available: The nodes that are up.
+            is_ready: Says for each learner whether it has caught up.
+            damaged: The members to remove at once. A leader that is leaving lists itself here.
+            successors: None, unless the leader is leaving. Then only these nodes are chosen, without any probation.
         """
         self.see(now, available, present.voters)
         voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
@@ -425,24 +551,27 @@ class VoterPlanner:
         nodes = self._relayed.marked(now, available, present.voters)
         undamaged = [node for node in nodes if node.name not in damaged]
         if successors is None:
-            may_learn = [
+            possible_learners = [
                 node
                 for node in undamaged
                 if node.name in present.voters or self._may_become_learner(now, node, voter_plan)
             ]
             past_probation = [
-                node for node in may_learn if self._has_passed_probation(now, node, present, available, voter_plan)
+                node
+                for node in possible_learners
+                if self._has_passed_probation(now, node, present, available, voter_plan)
             ]
         else:
-            may_learn = [node for node in undamaged if node.name in successors]
-            past_probation = may_learn
+            possible_learners = [node for node in undamaged if node.name in successors]
+            past_probation = possible_learners
 
-        # Step 2: give a replica to each node that will vote once it has the log, or once its probation has ended.
+        # Step 2: look ahead to who will vote once all have caught up, and once all probations have ended. Those nodes
+        # need replicas first, so adding them as learners comes before any other change.
         count = self._max_voters(present.voters)
-        upcoming_voters = choose_voters(past_probation, voter_plan, count)
-        eventual_voters = choose_voters(may_learn, voter_plan, count)
-        desired = list(dict.fromkeys((*upcoming_voters, *eventual_voters)))
-        members = self._choose_members(now, present, desired, may_learn, damaged, voter_plan)
+        voters_after_catch_up = choose_voters(past_probation, voter_plan, count)
+        voters_after_probation = choose_voters(possible_learners, voter_plan, count)
+        desired = list(dict.fromkeys((*voters_after_catch_up, *voters_after_probation)))
+        members = self._choose_members(now, present, desired, possible_learners, damaged, voter_plan)
         new_learners = [name for name in members if name not in present.members]
         if new_learners:
             return PlannedMembers(present.voters, (*present.learners, *new_learners))
@@ -452,29 +581,30 @@ class VoterPlanner:
         promotable = [
             node.name
             for node in past_probation
-            if is_ready.get(node.name) and (node.name in upcoming_voters or not node.is_relayed)
+            if is_ready.get(node.name) and (node.name in voters_after_catch_up or not node.is_relayed)
         ]
         eligible = [node for node in past_probation if node.name in present.voters or node.name in promotable]
         voters = choose_voters(eligible, voter_plan, count)
 
         # Step 4: postpone or limit that change if it would be hasty.
+        grows_from_one_to_many = len(present.voters) == 1 and len(voters) > MIN_VOTERS
+        has_just_grown = now < self._grew_to_three_at + self._settings.settle_s
         if not voters and any(name in damaged for name in present.voters):
             # No node qualifies, but a damaged voter must go. Keep one undamaged voter that is up.
             voters = [node.name for node in undamaged if node.name in present.voters][:1]
             if not voters:
                 return None
-        elif not voters or self._should_wait(now, present, voters, upcoming_voters, damaged, voter_plan):
+        elif not voters or self._should_wait(now, present, voters, voters_after_catch_up, damaged, voter_plan):
             voters = list(present.voters)
         elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, undamaged, damaged, voter_plan):
             # A spare node may soon make it unnecessary to shrink to one voter.
             voters = list(present.voters)
-        elif len(present.voters) == 1 and len(voters) > MIN_VOTERS and successors is None:
+        elif grows_from_one_to_many and successors is None:
             # Grow from one voter to three first. A majority of five would depend on more nodes that have never voted,
             # whereas a majority of three needs only one of them.
             voters = voters[:MIN_VOTERS]
             self._grew_to_three_at = now
-        elif len(voters) > len(present.voters) and now < self._grew_to_three_at + self._settings.settle_s:
-            # The group has only just grown to three voters. Wait before it grows further.
+        elif len(voters) > len(present.voters) and has_just_grown:
             voters = list(present.voters)
 
         learners = tuple(name for name in members if name not in voters)
@@ -487,7 +617,7 @@ class VoterPlanner:
         now: float,
         present: Configuration,
         voters: Sequence[str],
-        upcoming_voters: Sequence[str],
+        voters_after_catch_up: Sequence[str],
         damaged: Container[str],
         voter_plan: VoterPlan,
     ) -> bool:
@@ -498,7 +628,7 @@ class VoterPlanner:
 
         # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
         is_reduction = len(voters) < len(present.voters)
-        are_more_voters_coming = is_reduction and len(upcoming_voters) > len(voters)
+        are_more_voters_coming = is_reduction and len(voters_after_catch_up) > len(voters)
         is_operator_request = any(map(voter_plan.is_removed, present.voters)) or any(
             voter_plan.is_added(name) and name not in present.voters for name in voters
         )
@@ -537,7 +667,7 @@ class VoterPlanner:
         now: float,
         present: Configuration,
         desired: Sequence[str],
-        may_learn: Sequence[AvailableNode],
+        possible_learners: Sequence[AvailableNode],
         damaged: Container[str],
         voter_plan: VoterPlan,
     ) -> list[str]:
@@ -558,10 +688,10 @@ class VoterPlanner:
 
         # Fill up to the minimum number of replicas, preferring machines that have none.
         while len(members) < MIN_VOTERS:
-            others = [node for node in may_learn if node.name not in members]
+            others = [node for node in possible_learners if node.name not in members]
             if not others:
                 break
-            used = [node.machine for node in may_learn if node.name in members]
+            used = [node.machine for node in possible_learners if node.name in members]
             best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
             members.append(best.name)
 
@@ -593,9 +723,9 @@ class VoterPlanner:
     def _probation_left_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
         """Return the rest of a node's probation.
 
-        The probation equals the time that this node had been up when the node ``name`` appeared, so nodes that start
-        together hardly wait. For a former voter, it is a fraction of that voter's downtime. It never exceeds
-        ``stay_s``.
+        Nodes that start together probably belong to one deployment, whereas a latecomer may be a script. So a node that
+        appears 3 s after this one has a probation of 3 s, and one that appears an hour later has the maximum,
+        ``stay_s``. For a former voter, the probation is a fraction of its downtime.
         """
         since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
@@ -637,94 +767,7 @@ class VoterPlanner:
         return [node.name for node in others if voter_plan.may_vote(node) and is_trusted(node)]
 
 
-def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: int) -> list[str]:
-    """Choose an odd number of voters. An even number would need a larger majority, and tolerate no more failures.
-
-    ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
-    loss of only one particular machine, which is no better than votes on one. So with fewer than three machines, all
-    votes go to the best machine. A relayed node votes only if no other node can, or if an operator has added it.
-    """
-    allowed = sorted(filter(voter_plan.may_vote, nodes), key=voter_plan.preference)
-    if not allowed:
-        return []
-    added = [node for node in allowed if voter_plan.is_added(node.name)]
-
-    # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
-    worst_rank = max(allowed[0].rank, RANKS[VoterPreference.UNNAMED])
-    has_direct = not all(node.is_relayed for node in allowed)
-    candidates = []
-    for node in allowed:
-        if node in added:
-            candidates.append(node)
-        elif node.is_relayed and has_direct:
-            continue
-        # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
-        elif node.rank <= worst_rank or voter_plan.seniority_of_machine(node.name) < MAX_PAST_VOTERS:
-            candidates.append(node)
-
-    # Spread the votes over machines. If there are too few machines, use only the best one.
-    chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
-    if len(chosen) < MIN_VOTERS:
-        first = chosen[0]
-        chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
-        chosen = chosen[: count or MIN_VOTERS]
-
-    # Every node that the operator has added should vote, so their number is rounded up instead of down.
-    size_for_added = _round_down_to_odd(len(added) + 1)
-    size = max(_round_down_to_odd(len(chosen)), size_for_added)
-    spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
-    # Take the operator's nodes first, then the chosen ones, and fill up to ``size`` with the next best.
-    names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
-    return names[: _round_down_to_odd(min(size, len(names)))]
-
-
-def shortlist(
-    nodes: list[AvailableNode], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
-) -> list[AvailableNode]:
-    """Drop the nodes that have no prospect of a vote. ``members`` stay, and so does the highest ``voter_count``."""
-    if len(nodes) <= SHORTLIST:
-        return nodes
-    ranked = sorted(
-        nodes, key=lambda node: (not may_hold(node.name), not voter_plan.may_vote(node), voter_plan.preference(node))
-    )
-    # Votes are spread over machines and zones, so the zones also take turns to nominate their best machines.
-    # Each machine maps to its place within its zone, its place among all machines, and its best node.
-    turns: dict[str, tuple[int, int, str]] = {}
-    nominated = Counter[str]()
-    for node in ranked:
-        if node.machine not in turns:
-            nominated[node.zone] += 1
-            turns[node.machine] = nominated[node.zone], len(turns), node.name
-    kept = {name for _, _, name in sorted(turns.values())[:SHORTLIST]}
-    kept.update(node.name for node in ranked[:SHORTLIST])
-    kept.add(max(ranked, key=lambda node: node.voter_count).name)
-    return [node for node in nodes if node.name in kept or node.name in members]
-
-
-def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, max_count: int) -> list[AvailableNode]:
-    """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
-    firsts: dict[str, AvailableNode] = {}
-    seniority: dict[str, int] = {}
-    for node in nodes:
-        firsts.setdefault(node.machine, node)
-        seniority[node.machine] = min(
-            seniority.get(node.machine, MAX_PAST_VOTERS), voter_plan.seniority_of_machine(node.name)
-        )
-    others = list(firsts.values())
-    chosen = list[AvailableNode]()
-    while others and len(chosen) < max_count:
-        zones = [node.zone for node in chosen]
-        best = min(
-            others,
-            key=lambda node: (not voter_plan.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
-        )
-        others.remove(best)
-        chosen.append(best)
-    return chosen
-
-
-def _round_down_to_odd(number: int) -> int:
-    return number if number % 2 else number - 1
+# -- checking an operator's choice -------------------------------------------------------------------------------------
 
 
 def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], voter_plan: VoterPlan) -> str:

@@ -2,8 +2,8 @@
 
 A copy's *context* is the set of writes that it has seen. Two nodes compare their copies by exchanging *digests*, which
 have the context and a hash of the items. If the copies may differ, one node downloads a *listing* of the other's items,
-in pages. An *epoch* numbers the agreed placement of shards on nodes. ``ShardCopy`` explains replicas, observers and
-projections, and the package's docstring has the whole protocol.
+in pages. Comparisons take place in *rounds*, every two seconds. An *epoch* numbers the agreed placement of shards on
+nodes. ``ShardCopy`` explains the kinds of copies, and the package's docstring has the whole protocol.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ FEW_SPANS: Final = 100
 # A request counts as lost after this time, because a node before version 0.8 may drop it without saying so.
 LOST_AFTER_S: Final = 60.0
 
+# This value of ``fallback_replicas`` means that no shard has any.
 NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 
 
@@ -104,6 +105,7 @@ class Download(Struct):
     total: int = 0
     # The context of the first page is kept here, and joined once all pages have arrived.
     context: CausalContext | None = None
+    # The next page begins after this position. It is None for the first page.
     after: Cursor | None = None
     # This turns false if the other copy lists an item that is known here to be removed.
     is_exact: bool = True
@@ -115,6 +117,17 @@ class ShardCopy(Struct):
     The copy is either a *replica*, which the placement has assigned to this node, or an *observer*, which exists
     because this node uses the shard. An observer gets its changes from one replica, its *home*. If the shard has many
     writers, the home describes only the part that the observer needs, which is called a *projection*.
+
+    An observer's ``interests`` say which changes its users need:
+
+    | ``interests``   | the users need                                       |
+    |-----------------|------------------------------------------------------|
+    | None            | all changes of the shard                             |
+    | a set of hashes | the changes of some keys                             |
+    | an empty set    | no changes, as when they only add to counters        |
+
+    ``announced`` has the interests that the home was told. It may ask for more than the users need. If it is None, the
+    copy gets all changes. Otherwise the copy is *filtered*, and must catch up whenever its interests grow.
     """
 
     number: int
@@ -166,6 +179,8 @@ class ShardCopy(Struct):
     # Missing data is downloaded at this time, unless a push has brought it by then.
     download_at: float | None = None
 
+    # -- where changes go, and where missing data comes from -----------------------------------------------------------
+
     def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
         """The replicas to which changes from ``source`` must be sent; "" is this node.
 
@@ -188,6 +203,7 @@ class ShardCopy(Struct):
 
     def find_source(self, except_for: str = "") -> str | None:
         """A node to download missing data from."""
+        # A copy that is behind may also need a replica whose last digest showed nothing new.
         nodes = (*self.unmerged, *self.replicas) if self.is_behind else self.unmerged
         return next((node for node in nodes if node != except_for and self.lacks(node)), None)
 
@@ -197,26 +213,37 @@ class ShardCopy(Struct):
             return False
         return node in self.replicas if self.is_replica else node == self.home
 
+    # -- describing this copy to other nodes ---------------------------------------------------------------------------
+
     def interests_to_announce(self, few_writers: int) -> Interests:
         """Return the interests to send to the home, or None to ask for all changes.
 
         With few writers, getting all changes is cheap, and a complete copy can serve any further key without waiting.
         """
         is_cheap = not self.has_many_writers and len(self.shard.context.vector) <= few_writers
-        if self.interests is None or (self.interests and is_cheap):
+        if self.interests is None:
+            return None
+        reads_some_keys = bool(self.interests)
+        if reads_some_keys and is_cheap:
             return None
         return self.interests | {interest_in_removals(self.shard.replica_id)}
 
     def scope(self, *more_writers: str) -> ShardScope | None:
-        """The part of the shard that this copy needs, or None for all of it.
+        """Return the part of the shard that this copy needs, or None for all of it. A projection covers that part.
 
-        A new copy does not know yet how many writers there are, so it names its scope even if it asks for all changes.
+        The scope includes all writes of the writers that this copy knows, and of ``more_writers``.
         """
-        is_whole = self.announced is None and (self.synchronised or self.has_many_writers)
-        if self.is_replica or self.interests is None or is_whole:
+        if self.is_replica or self.interests is None:
             return None
+        # A new copy asks for all changes only because it has not seen any writers yet. It still names its scope, in
+        # case there are many.
+        gets_all_changes = self.announced is None
+        is_new_copy = not self.synchronised and not self.has_many_writers
+        if gets_all_changes and not is_new_copy:
+            return None
+
         own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
-        # The tag is never 0, which is reserved for prompting a comparison.
+        # The tag identifies the scope in answers. It is never 0, which a home uses to ask for a comparison.
         tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
         writers = dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))
         return ShardScope(tag, tuple(writers), self.needs)
@@ -229,13 +256,17 @@ class ShardCopy(Struct):
         writers = scope.writers_in(self.shard)
         return ShardDigest(self.number, context.of_writers(writers), self.shard.hashes.total(writers), None, scope.tag)
 
-    def skips_comparison(self, round_number: int) -> bool:
-        """Whether a copy that gets only some changes stays out of this round of comparisons.
+    # -- when to compare, and with whom --------------------------------------------------------------------------------
 
-        Its comparison fetches the changes of all writers. Rounds are skipped in proportion to their number, so that an
-        observer's cost does not grow with the mesh. A projection only has to close the gaps in its context.
+    def skips_comparison(self, round_number: int) -> bool:
+        """Whether a filtered copy stays out of this round of comparisons.
+
+        A comparison fetches the changes that the home has left out, so it costs more the more writers there are. To
+        keep an observer's cost constant, the interval grows with the writers: with 40, it is 11 rounds. A copy that
+        gets projections may wait longer still, because it compares only to close the gaps in its context.
         """
-        if self.announced is None or self.is_behind or self.home not in self.synchronised:
+        is_filtered = self.announced is not None
+        if not is_filtered or self.is_behind or self.home not in self.synchronised:
             return False
         context = self.shard.context
         has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_SPANS
@@ -251,9 +282,8 @@ class ShardCopy(Struct):
     def compares_on_connect(self, node: str) -> bool:
         """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
 
-        An observer that has merged a copy hears of everything else from its home. If it greeted each new replica, every
-        move would cost three connections and three downloads per observer. A node that only adds to counters reads
-        nothing, so it needs no second source either.
+        A replica always does. An observer does so only while it waits for its first data, because later it hears of
+        everything from its home. Otherwise each move would cost three connections and three downloads per observer.
         """
         reads_nothing = self.interests is not None and not self.interests
         awaits_copy = not self.synchronised and not reads_nothing
@@ -282,6 +312,8 @@ class ShardCopy(Struct):
             return [connected_replicas[self.peer_index % len(connected_replicas)]]
         return connected_replicas
 
+    # -- when the copy may be dropped ----------------------------------------------------------------------------------
+
     def is_needed(self, now: float, epoch: int) -> bool:
         """Whether to keep the copy: for the placement, for users, or because a replica may lack some of its data.
 
@@ -305,17 +337,19 @@ class ShardCopy(Struct):
     def replicas_lacking_data(self, is_up: Callable[[str], bool]) -> list[str]:
         """The replicas that may still lack data. This node waits for them before it leaves.
 
-        A replica waits for all other replicas, since another one may be about to leave too. For an observer, one
-        replica with all its data is enough, except that it also waits for each one that may still have an item that was
-        removed here.
+        A replica waits for all other replicas, since another one may be about to leave too.
         """
-        connected_replicas = [node for node in self.replicas if is_up(node)]
-        lacking = [node for node in connected_replicas if not self.is_known_by(node)]
+        live_replicas = [node for node in self.replicas if is_up(node)]
+        lacking = [node for node in live_replicas if not self.is_known_by(node)]
         if not self.shard.committed_context:
-            return []
-        if not self.is_replica and len(lacking) < len(connected_replicas):
-            return [node for node in lacking if node in self.peers and self.peers[node].may_differ]
-        return lacking
+            return []  # The copy is empty.
+        if self.is_replica or lacking == live_replicas:
+            return lacking
+        # One replica has all data of this observer, and passes it on. So the observer waits only for replicas that may
+        # still have an item that was removed here.
+        return [node for node in lacking if node in self.peers and self.peers[node].may_differ]
+
+    # -- reusing the names under which clients have written (see ``ReplicaIdTransfer``) --------------------------------
 
     def take_free_replica_id(self) -> Dot | None:
         """Remove and return one of ``free_replica_ids`` whose writes are all here, to give it away or use it.

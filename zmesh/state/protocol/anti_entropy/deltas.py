@@ -1,12 +1,16 @@
 """Sends a long context or vector clock once, and then only its changes (docs/spec/10-anti-entropy.md).
 
-Both have an entry for each writer that there has ever been, and no entry may be forgotten, because a node can return
-after a year. The receiver restores exactly what the sender has, so merging is the same as with nodes before version
-0.8, which get everything in full. A receiver that lacks the *base* of a delta says so, and gets the full form too.
+A shard's *context* (the writes that a copy has seen) and a value's vector clock have an entry for each writer that
+there has ever been. No entry may be forgotten, because a node can return after a year. But few entries change between
+two messages, so a sender refers to earlier data, the *base*, and sends only the difference:
 
-The base is the earlier data that the changes refer to. For the context in a digest, it is the context that was last
-sent to the same node (``DigestHistory``). For a versioned value with its vector clock, it is the value that the write
-has replaced, and the new value is sent as a *patch*: a list of byte edits (``with_patches``).
+- In a digest, the base is the context that was last sent to the same node. After ``{a: 5, b: 7, c: 2}``, the context
+  ``{a: 5, b: 9, c: 2}`` is sent as ``{b: 9}``. See ``DigestHistory``.
+- For a versioned value, the base is the value that the write has replaced. The new value and its clock are sent as a
+  *patch*, which is a list of byte edits. See ``with_patches``.
+
+The receiver restores exactly what the sender has. If it lacks the base, it says so, and gets the full form. Nodes
+before version 0.8 always get the full form.
 """
 
 from __future__ import annotations
@@ -23,12 +27,20 @@ from zmesh.state.protocol.causal_context import CausalContext
 from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, CrdtItem, ItemKind, KeyDelta, Shard
 from zmesh.state.protocol.interests import short_hash
 
+# No digest has this serial number, so it marks a context that is sent in full.
+NO_BASE: Final = 0
+
 
 class DigestHistory:
     """Remembers the long contexts that were last exchanged with one node, so that digests can omit what is unchanged.
 
-    Each digest has a serial number. An abbreviated context names the serial of its base, and the serial 0 stands for a
-    full context that the receiver should remember.
+    Each digest has a serial number. Its field ``bases`` says how to read the context of each shard:
+
+    | the shard's entry in ``bases`` | the context is                     | the receiver remembers it |
+    |--------------------------------|------------------------------------|---------------------------|
+    | none                           | short, and complete                | no                        |
+    | ``NO_BASE``                    | long, and complete                 | yes                       |
+    | a serial number                | only the changes since that digest | yes, once it is restored  |
     """
 
     def __init__(self) -> None:
@@ -41,17 +53,22 @@ class DigestHistory:
         """Replace each long context with the entries that have grown since it was last sent."""
         shards = []
         bases = {}
-        for described in digest.shards:
-            context = described.context
-            if len(context.vector) > many_writers:
-                base_serial, base = self.sent.get(described.shard, (0, context))
-                self.sent[described.shard] = serial, context
-                # The context goes in full, unless the node takes deltas and has a base from which it has only grown.
-                bases[described.shard] = 0
-                if self.takes_deltas and base_serial and context.includes(base):
-                    bases[described.shard] = base_serial
-                    described = replace(described, context=context.of_writers(context.writers_unlike(base)))
-            shards.append(described)
+        for shard_digest in digest.shards:
+            number = shard_digest.shard
+            context = shard_digest.context
+            is_long = len(context.vector) > many_writers
+            if is_long:
+                last_sent = self.sent.get(number)
+                self.sent[number] = serial, context
+                bases[number] = NO_BASE
+                if last_sent is not None:
+                    base_serial, base = last_sent
+                    # A difference can only add writes, so the context must still have all those of the base.
+                    if self.takes_deltas and base_serial and context.includes(base):
+                        bases[number] = base_serial
+                        changed_entries = context.of_writers(context.writers_unlike(base))
+                        shard_digest = replace(shard_digest, context=changed_entries)
+            shards.append(shard_digest)
         return replace(digest, shards=tuple(shards), serial=serial, bases=tuple(bases.items()))
 
     def expand(self, digest: Digest) -> tuple[Digest, list[int]]:
@@ -60,23 +77,25 @@ class DigestHistory:
         shards = []
         unknown = []
         bases = dict(digest.bases)
-        for described in digest.shards:
-            number = described.shard
-            base_serial = bases.get(number)
-            if base_serial:
-                serial, context = self._received.get(number, (0, described.context))
-                if serial != base_serial:
+        for shard_digest in digest.shards:
+            number = shard_digest.shard
+            base_serial = bases.get(number, NO_BASE)
+            if base_serial != NO_BASE:
+                known_serial, context = self._received.get(number, (NO_BASE, None))
+                if context is None or known_serial != base_serial:
                     unknown.append(number)
                     continue
-                if described.context:
+                changed_entries = shard_digest.context
+                if changed_entries:
                     context = context.copy()
-                    context.join(described.context)
-                described = replace(described, context=context)
+                    context.join(changed_entries)
+                shard_digest = replace(shard_digest, context=context)
             elif not digest.is_answer:
-                self.sent.pop(number, None)  # The node may have forgotten the base, so it gets a full answer.
+                # A node that asks with a full context may have forgotten its bases, so it gets a full answer.
+                self.sent.pop(number, None)
             if number in bases:
-                self._received[number] = digest.serial, described.context
-            shards.append(described)
+                self._received[number] = digest.serial, shard_digest.context
+            shards.append(shard_digest)
         return replace(digest, shards=tuple(shards)), unknown
 
 
@@ -89,11 +108,18 @@ WINDOW_BYTES: Final = 4096
 
 
 def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
-    """Express the versioned values of a change as edits of a value with a long history that it has replaced."""
-    # Look for the base among the values that the change removes, and then among those in its clock. A forwarded change
-    # omits a removal that a concurrent write has already made, but its clock still names that value.
-    seen = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
-    base = next((shard.replaced[dot] for dot in chain(change.removed, seen) if dot in shard.replaced), None)
+    """Turn the new versioned values of a change into patches, if the shard still has a base for them.
+
+    The possible bases are in ``shard.replaced``, which keeps the last few replaced values that had long clocks.
+    """
+    # The best base is a value that this change removes. If a concurrent write has removed that value first, a forwarded
+    # change no longer lists the removal, but the new value's clock still names the old value.
+    named_in_clocks = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
+    base = None
+    for dot in chain(change.removed, named_in_clocks):
+        if dot in shard.replaced:
+            base = shard.replaced[dot]
+            break
     if base is None:
         return change
     return replace(change, added=tuple([_patch(item, base) for item in change.added]))
@@ -117,7 +143,8 @@ def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
 def _find_edits(base: bytes, data: bytes) -> Iterator[Edit]:
     """Yield the edits that turn ``base`` into ``data``.
 
-    Each edit skips some bytes of the base, copies some bytes of it, and then inserts new bytes.
+    Each edit skips some bytes of the base, copies some bytes of it, and then inserts new bytes. For example,
+    ``(2, 3, b"xy")`` turns ``b"abcde"`` into ``b"cdexy"``.
     """
     skipped = 0
     copied = 0
@@ -150,6 +177,7 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
         if not is_patch:
             added.append(item)
         elif not shard.context.covers(item.dot):
+            # The write is new here, so restore it. ``_patch`` explains what the fields of a patch hold.
             base_dot = item.clock[0]
             base = shard.items(change.key).get(base_dot) or shard.replaced.get(base_dot)
             if base is None:
@@ -165,5 +193,6 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
 def _apply_edits(base: bytes, edits: list[Edit]) -> Iterator[bytes]:
     position = 0
     for skipped, copied, inserted in edits:
-        position += skipped + copied
-        yield base[position - copied : position] + inserted
+        start = position + skipped
+        position = start + copied
+        yield base[start:position] + inserted

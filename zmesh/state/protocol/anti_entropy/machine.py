@@ -1,10 +1,16 @@
 """The state machine of anti-entropy. The docstring of this package explains the protocol.
 
-A *replica* is a copy of a shard that the placement assigns to a node, and an *epoch* numbers that placement. An
-*observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*, which may
-describe only the part that the observer needs (a *projection*). Copies are compared by *digests*, and repaired by
-downloading a *listing* of items. A *replica id* is the name under which a node writes, and a *dot* identifies one
-write. ``number`` is always a shard's number.
+The kinds of copies:
+
+- A *replica* is a copy of a shard that the placement assigns to a node. An *epoch* numbers that placement.
+- An *observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*.
+- An observer is *filtered* if it has asked its home for only some changes. ``ShardCopy.announced`` then has those
+  *interests*, and is otherwise None. The home may also describe only that part of the shard, in a *projection*.
+- A replica is *dormant* if it is empty and unused in a large mesh. It answers other nodes, but starts no comparisons.
+
+Copies are compared by *digests*, and repaired by downloading a *listing* of items. A *replica id* is the name under
+which a node writes, and a *dot* identifies one write. A *ticket* numbers a request for acknowledgements. ``number`` is
+always a shard's number.
 """
 
 from __future__ import annotations
@@ -72,6 +78,11 @@ QUIET_ROUNDS: Final = 5
 BATCH_S_PER_READER: Final = 0.005
 MAX_BATCH_S: Final = 0.5
 
+# This deadline has always passed.
+AT_ONCE: Final = 0.0
+# No real scope has this tag. An observer that gets a projection with it therefore asks for a new comparison.
+UNKNOWN_SCOPE_TAG: Final = 0
+
 # A copy keeps this many free replica ids, which is enough for the clients that write to a shard at once.
 MAX_FREE_REPLICA_IDS: Final = 64
 
@@ -104,7 +115,7 @@ class AntiEntropy:
         # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
         # so that a client finds the replica id that the previous client has left at its home.
         machine_name, _, _ = node.partition("/")
-        self._offset = short_hash(machine_name.encode())
+        self._machine_hash = short_hash(machine_name.encode())
         self.node = node
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
@@ -117,7 +128,7 @@ class AntiEntropy:
         self.allows_dormancy = False  # The driver sets this. See ``_is_dormant``.
         self._last_digest_serial = 0
         self._compare_at = 0.0
-        self._round = self._offset
+        self._round = self._machine_hash
         self._placement = KnownPlacement()
         self._effects = EffectQueue(self._placement, settings)
         self._downloads = ShardDownloads(self.copies, self._effects, settings)
@@ -161,7 +172,7 @@ class AntiEntropy:
         """The nodes to keep connections to."""
         return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.replicas, *copy.observers)))
 
-    # -- inputs --------------------------------------------------------------------------------------------------------
+    # -- placement and connections -------------------------------------------------------------------------------------
 
     def place(
         self,
@@ -181,31 +192,39 @@ class AntiEntropy:
         self._placement.previous_replicas = before
         self._placement.fallback_replicas = fallback_replicas
 
-        # Adapt the existing copies. An empty copy whose shard has moved away is dropped without any message.
+        self._adapt_existing_copies(now)
+        self._open_new_replicas()
+        self._drop_unneeded(now)
+        if is_new_epoch:
+            self._begin_epoch(now)
+        return self._effects.take()
+
+    def _adapt_existing_copies(self, now: float) -> None:
+        """Apply a new placement to each copy. An empty copy whose shard has moved away is dropped without a message."""
         for copy in list(self.copies.values()):
-            has_moved_away = epoch and self.node not in self._placement.replicas_of(copy.number)
+            has_moved_away = self._placement.epoch and self.node not in self._placement.replicas_of(copy.number)
             if has_moved_away and self._is_dormant(copy) and self._is_disposable(now, copy):
                 self._drop(copy)
             else:
-                self._place(copy)
+                self._apply_placement(copy)
 
-        # Open a copy of each shard that is new here, and ask its other replicas for the data.
+    def _open_new_replicas(self) -> None:
+        """Open a copy of each shard that is newly placed here, and ask its other replicas for the data."""
         for number in range(SHARDS):
             if number not in self.copies and self.node in self._placement.replicas_of(number):
                 copy = self._open(number)
                 for node in copy.replicas:
                     self._force_compare(node, [copy])
-        self._drop_unneeded(now)
 
-        if is_new_epoch:
-            self.report_again()
-            # A move ends only after digests of the new epoch.
-            if before:
-                for node in self.partners:
-                    self._force_compare(node, [copy for copy in self.copies.values() if copy.compares_on_connect(node)])
-            for sender, request in self.quorums.take_early_requests():
-                self._receivers[type(request)](now, sender, request)
-        return self._effects.take()
+    def _begin_epoch(self, now: float) -> None:
+        """Do the work that had to wait until this node knew the new epoch."""
+        self.report_again()
+        # A move of shards ends only after the nodes have exchanged digests of the new epoch.
+        if self._placement.previous_replicas:
+            for node in self.partners:
+                self._force_compare(node, [copy for copy in self.copies.values() if copy.compares_on_connect(node)])
+        for sender, request in self.quorums.take_early_requests():
+            self._receivers[type(request)](now, sender, request)
 
     def connected(self, now: float, node: str) -> list[Effect]:
         """Record a new connection to this node. Messages sent over the last one may be lost."""
@@ -228,12 +247,14 @@ class AntiEntropy:
             self._forget_peer(now, copy, node)
         return self._effects.take()
 
+    # -- users on this node --------------------------------------------------------------------------------------------
+
     def observe(self, number: int) -> list[Effect]:
         """Open the shard for a user on this node. Call ``release`` once for each call."""
         copy = self._open(number)
         was_dormant = self._is_dormant(copy)
         copy.uses += 1
-        self._find_home(copy)
+        self._update_home(copy)
         if was_dormant:
             return self.ask_replicas(number)
         return self._effects.take()
@@ -246,7 +267,7 @@ class AntiEntropy:
         copy = self._open(number)
         copy.needs = needs_in_scope(needs or ())
         copy.interests = None if needs is None else frozenset(interest_in(*need) for need in needs)
-        self._find_home(copy)
+        self._update_home(copy)
         return self._effects.take()
 
     def ask_replicas(self, number: int, nodes: Sequence[str] = ()) -> list[Effect]:
@@ -268,6 +289,8 @@ class AntiEntropy:
         check(copy.uses, f"shard {number} was released more often than it was acquired")
         copy.uses -= 1
         copy.used_until = now + self._settings.linger_s
+
+    # -- leaving the mesh ----------------------------------------------------------------------------------------------
 
     def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
         """Ask replicas to fetch the data that they may lack, before this node leaves.
@@ -296,6 +319,8 @@ class AntiEntropy:
             self._give_away_replica_ids(copy)
         return self._effects.take()
 
+    # -- messages and timers -------------------------------------------------------------------------------------------
+
     def abbreviate(self, node: str, message: Message) -> Message:
         """Return the form in which to send a message. Call it last, for each message that is really sent."""
         if not isinstance(message, Digest):
@@ -319,7 +344,7 @@ class AntiEntropy:
         return self._effects.take()
 
     def refuse(self, now: float, sender: str, message: Message, *, may_describe: bool) -> list[Effect]:
-        """Take nothing from a message, but leave neither node waiting for an answer.
+        """Handle a message that the access policy forbids: ignore its data, but leave neither node waiting.
 
         With ``may_describe``, a digest is answered, so that its sender knows which of its data is here.
         """
@@ -354,8 +379,9 @@ class AntiEntropy:
 
             # Collect the copies by peer, so that each peer gets their digests together.
             due: dict[str, list[ShardCopy]] = {}
+            are_shards_moving = bool(self._placement.previous_replicas)
             for copy in self.copies.values():
-                if self._is_dormant(copy) and not self._placement.previous_replicas:
+                if self._is_dormant(copy) and not are_shards_moving:
                     continue
                 copy.peer_index += 1
                 # A digest that is unanswered after ``LOST_AFTER_S`` counts as lost, and may be sent again.
@@ -364,13 +390,16 @@ class AntiEntropy:
                     for node, sent_round in copy.asked.items()
                     if (self._round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
-                self._find_home(copy, is_reminder=copy.home not in copy.asked)
-                if self._is_pinned(now, copy) and copy.skips_comparison(self._round):
+                self._update_home(copy, is_reminder=copy.home not in copy.asked)
+
+                # A copy that waits to be dropped skips no round, because it needs the replicas' digests for that.
+                if self._must_keep(now, copy) and copy.skips_comparison(self._round):
                     continue
+                skips_equal_peers = copy.is_replica and not includes_equal_replicas
                 for node in copy.next_peers(now, self._effects.connected):
-                    may_skip = copy.is_replica and not includes_equal_replicas
-                    if not (may_skip and copy.was_equal(node, self._placement.epoch)):
-                        due.setdefault(node, []).append(copy)
+                    if skips_equal_peers and copy.was_equal(node, self._placement.epoch):
+                        continue
+                    due.setdefault(node, []).append(copy)
 
             for node, copies in due.items():
                 self._compare(node, copies)
@@ -413,19 +442,20 @@ class AntiEntropy:
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
 
-        # First serve the quorum requests. The ``carried`` tickets are sent together with the delta.
-        carried = []
+        # First serve the quorum requests. If the delta has all that a request needs, its ticket goes with the delta.
+        tickets_for_push = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
                 self.quorums.acknowledge(number, follow_up)
             elif isinstance(follow_up, AckRequest):
-                carried += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
+                tickets_for_push += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
 
         # Then send this node's own writes, for which "" stands as the source.
-        if delta and copy.announced is not None and copy.home:
+        is_filtered = copy.announced is not None
+        if delta and is_filtered and copy.home:
             # The interests depend on the replica id, which may have changed.
             self._send_observe(copy)
-        self._push(copy, "", delta, carried)
+        self._push(copy, "", delta, tickets_for_push)
 
         # Finally, forward the writes of other nodes, and continue a download.
         for follow_up in follow_ups:
@@ -523,8 +553,8 @@ class AntiEntropy:
     def _is_dormant(self, copy: ShardCopy) -> bool:
         """Whether a replica only answers digests, because its shard is empty and unused here.
 
-        Its own digests would open the stores of its partners, and theirs those of the whole mesh. It misses nothing,
-        because every copy that has data starts comparisons itself.
+        A node opens its weak store at the first message. If empty replicas sent digests, one open store would soon
+        open all stores of the mesh. A dormant replica misses nothing, because every copy with data starts comparisons.
         """
         return self.allows_dormancy and copy.is_replica and not copy.uses and not copy.shard.context
 
@@ -546,17 +576,19 @@ class AntiEntropy:
             if digest.is_answer:
                 copy.asked.pop(sender, None)
             is_projected = reported.projected_for is not None
-            if is_projected and not self._accept_projection(copy, sender, reported):
-                continue
+            if is_projected:
+                is_accepted = self._accept_projection(copy, sender, reported)
+                if not is_accepted:
+                    continue
 
-            # Describe this copy. If it has many writers, describe and push only the part that the sender needs.
+            # Step 1: describe this copy. If it has many writers, describe and push only what the sender needs.
             scope = reported.scope if self._has_many_writers(copy) else None
             own = copy.digest(scope)
             own_digests.append(own)
             if scope is not None and copy.observers.gets_everything(sender):
                 copy.observers.add(sender, scope.interests)
 
-            # Remember the sender's copy. Having merged its projection says nothing about its whole copy.
+            # Step 2: remember the sender's copy. Having merged a projection says nothing about the whole copy.
             previous = copy.peers.get(sender)
             if previous is not None and previous.is_projected and not is_projected:
                 copy.synchronised.pop(sender, None)
@@ -567,12 +599,16 @@ class AntiEntropy:
             # Queued changes go first, or the answer would make the sender download them.
             self._flush_observer(copy, sender)
 
-            # An unused partial copy can be dropped once the replicas' digests cover all its data. Each download would
-            # add newer data and postpone that, so such a copy downloads only if a removal may have been missed.
-            is_wanted = copy.announced is None or self._is_pinned(now, copy) or copy.peers[sender].may_differ
+            # Step 3: schedule a download of what is missing. A filtered copy that is no longer used is an exception.
+            # It is dropped once the replicas' digests cover its data, and each download of newer data would postpone
+            # that. So it downloads only if a removal may have been missed.
+            waits_to_be_dropped = copy.announced is not None and not self._must_keep(now, copy)
+            wants_data = not waits_to_be_dropped or copy.peers[sender].may_differ
             has_download = copy.download is not None or copy.download_at is not None
-            if is_wanted and copy.lacks(sender) and not has_download:
+            if wants_data and copy.lacks(sender) and not has_download:
+                # A new copy downloads at once. For any other, the missing data is probably on its way in a push.
                 copy.download_at = now + LAG_S if copy.synchronised else now
+
         if not digest.is_answer:
             self._effects.send_digests(sender, own_digests, is_answer=True)
 
@@ -583,9 +619,13 @@ class AntiEntropy:
         """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
         scope = copy.scope()
         copy.has_many_writers = True
-        # A home that has projected its copy has also stopped sending all changes.
-        self._find_home(copy, is_reminder=copy.announced is None)
-        if scope is not None and scope.tag == reported.projected_for and copy.announced is not None:
+        # A home that sends a projection has also begun to filter the changes. If this copy has asked for all of them,
+        # the two disagree, so it tells the home its interests again.
+        has_asked_for_all = copy.announced is None
+        self._update_home(copy, is_reminder=has_asked_for_all)
+        is_for_current_scope = scope is not None and scope.tag == reported.projected_for
+        is_filtered = copy.announced is not None
+        if is_for_current_scope and is_filtered:
             return True
         self._compare(sender, [copy])
         return False
@@ -606,7 +646,7 @@ class AntiEntropy:
         if copy.home == node:
             copy.home = ""
         if not copy.home:
-            self._find_home(copy)
+            self._update_home(copy)
 
     def _stop_waiting_for(self, now: float, copy: ShardCopy, node: str) -> None:
         """Stop waiting for a node's answers."""
@@ -615,7 +655,7 @@ class AntiEntropy:
             copy.download = None
             copy.download_at = now
 
-    # -- opening and dropping copies -----------------------------------------------------------------------------------
+    # -- opening and placing copies ------------------------------------------------------------------------------------
 
     def _open(self, number: int) -> ShardCopy:
         """This node's copy of a shard; a new, empty one if there was none."""
@@ -638,19 +678,21 @@ class AntiEntropy:
         copy.replicas = tuple(node for node in replicas if node != self.node)
         if not copy.is_replica and copy.replicas:
             # The driver connects in this order, and the first replica that is connected becomes the home.
-            first = self._offset % len(copy.replicas)
+            first = self._machine_hash % len(copy.replicas)
             copy.replicas = copy.replicas[first:] + copy.replicas[:first]
         return [node for node in copy.replicas if node not in before]
 
-    def _place(self, copy: ShardCopy) -> None:
+    def _apply_placement(self, copy: ShardCopy) -> None:
         """Adapt a copy's observers, home and comparisons to a new placement."""
         new_replicas = self._set_replicas(copy)
         for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
             self._effects.send(node, Unobserve(copy.number))
             copy.observers.discard(node)
-        self._find_home(copy)
-        if copy.is_replica and copy.announced is not None:
-            # Changes were left out, as if a connection had been lost. Only a listing shows all that they have removed.
+        self._update_home(copy)
+        was_filtered = copy.announced is not None
+        if copy.is_replica and was_filtered:
+            # A filtered observer has become a replica, and lacks the changes that its home left out. Forgetting the
+            # other copies, as after a lost connection, forces a listing, which also shows the missed removals.
             self._set_announced(copy, None)
             copy.peers.clear()
             copy.unmerged.clear()
@@ -660,7 +702,9 @@ class AntiEntropy:
             for node in new_replicas:
                 self._force_compare(node, [copy])
 
-    def _find_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
+    # -- observers and their homes -------------------------------------------------------------------------------------
+
+    def _update_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
         """Ensure that an observer's copy has a home. A reminder repeats the request, which the home may have lost."""
         if copy.is_replica:
             self._leave_home(copy)
@@ -682,6 +726,7 @@ class AntiEntropy:
         interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
         if is_forced or interests != copy.announced:
             self._set_announced(copy, interests)
+            # A node without a disk that has not written yet asks for the replica id of an earlier client.
             is_new = self.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
             if interests is None:
                 self._effects.send(copy.home, Observe(copy.number, is_new))
@@ -695,7 +740,8 @@ class AntiEntropy:
         have_grown = copy.announced is not None and (interests is None or not interests <= copy.announced)
         if have_grown:
             copy.is_behind = True
-            copy.download_at = 0.0
+            copy.download_at = AT_ONCE
+            # Earlier projections cover only the old interests.
             for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
                 copy.forget_digest(node)
         copy.announced = interests
@@ -712,14 +758,23 @@ class AntiEntropy:
         elif sender not in copy.replicas:
             interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
             if isinstance(observe, ObserveSome) and sender not in copy.observers:
-                # The sender may not know that it was forgotten here, and its own next comparison may be minutes away.
-                # No scope has the tag 0, so this projection only makes the sender compare the copies.
-                prompt = ShardDigest(copy.number, CausalContext(), 0, projected_for=0)
-                is_projected = observe.sends_scopes and self._has_many_writers(copy)
-                self._effects.send_digests(sender, [prompt if is_projected else copy.digest()], is_answer=False)
+                self._start_comparison_with_observer(copy, sender, observe)
             copy.observers.add(sender, interests)
             if observe.is_new:
                 self._give_replica_id(copy, sender)
+
+    def _start_comparison_with_observer(self, copy: ShardCopy, observer: str, request: ObserveSome) -> None:
+        """Make a filtered observer that is not registered here compare its copy now.
+
+        This node may have forgotten the observer after a lost connection, and sent it no changes since. The observer
+        cannot know that, and its own next comparison may be minutes away.
+        """
+        if request.sends_scopes and self._has_many_writers(copy):
+            # The whole digest would be long, so send an empty projection. The observer then names the part it needs.
+            digest = ShardDigest(copy.number, CausalContext(), total=0, projected_for=UNKNOWN_SCOPE_TAG)
+        else:
+            digest = copy.digest()
+        self._effects.send_digests(observer, [digest], is_answer=False)
 
     def _receive_unobserve(self, now: float, sender: str, unobserve: Unobserve) -> None:
         self.quorums.note_missing_copy(sender, unobserve.shard)
@@ -736,11 +791,13 @@ class AntiEntropy:
                 # The next round of comparisons chooses another home.
                 copy.home = ""
 
+    # -- keeping and dropping copies -----------------------------------------------------------------------------------
+
     def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
         self._open(keep.shard).used_until = now + self._settings.linger_s
 
-    def _is_pinned(self, now: float, copy: ShardCopy) -> bool:
-        """Whether a copy is kept even if the replicas have all of its data."""
+    def _must_keep(self, now: float, copy: ShardCopy) -> bool:
+        """Whether a copy stays even if the replicas have all its data: it is in use, or no placement is agreed yet."""
         return copy.is_used(now) or not self._placement.epoch
 
     def _drop_unneeded(self, now: float) -> None:
@@ -799,8 +856,11 @@ class AntiEntropy:
 def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDigest) -> bool:
     """Whether only a listing can show what one of the two copies has missed.
 
-    Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
-    meantime is sent as a dot without an item, which does not show what that write itself had replaced.
+    Contexts do not reveal every difference. Suppose that write 2 replaces write 1, and its push is lost. Write 3 then
+    replaces write 2, and its push arrives. The receiver has now seen all three dots, but still has the item of write 1.
+
+    If the contexts are equal, the hashes show such a difference. If not, it must be assumed on a new connection, where
+    there is no digest from ``before``, until a listing or equal hashes have ruled it out.
     """
     if reported.context == own.context:
         return reported.total != own.total

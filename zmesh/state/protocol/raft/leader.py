@@ -63,8 +63,15 @@ class Leader:
     entry is committed once a majority of the voters has it on disk. Only that majority gets new entries at once. The
     other peers are *spares*, which get them in batches, at the next *catch-up*.
 
-    Each message carries the current *round*, which its answer repeats. The leader starts a new round whenever it must
-    tell fresh answers from old ones, for example to confirm a read.
+    An ``Append`` without entries serves three purposes:
+
+    - A *heartbeat* keeps the peer from starting an election.
+    - A *log check* names the last entry that was sent to the peer. The peer rejects it if entries were lost.
+    - A *question* is a heartbeat that a read waits for. Once a majority has answered, this node knows that it was still
+      the leader when the read began (see ``PendingReads``).
+
+    Each message carries the current *round*, a number that its answer repeats. The leader starts a new round whenever
+    it must tell fresh answers from old ones: for a question, for a new or restarted peer, and when it sends data again.
     """
 
     def __init__(self, state: RaftState, now: float, ticket: int) -> None:
@@ -152,9 +159,12 @@ class Leader:
         self._choose_spares()
         for peer in self.peers.values():
             self._replicate_to(peer)
-        # If a voter is silent, earlier entries need a spare for their commit. The catch-up is then not postponed.
-        is_behind_uncommitted = self.state.commit < first - 1
-        if self.peers and (self._catch_up_at is None or not is_behind_uncommitted):
+
+        # A new write normally postpones the catch-up. But if earlier entries are still uncommitted, a voter may be
+        # silent, and they need a spare for their commit. A scheduled catch-up then keeps its time.
+        are_earlier_entries_committed = self.state.commit >= first - 1
+        may_reschedule = self._catch_up_at is None or are_earlier_entries_committed
+        if self.peers and may_reschedule:
             self._schedule_catch_up(now)
         return range(first, first + len(payloads))
 
@@ -164,11 +174,13 @@ class Leader:
         The voters with most of the log count as needed, so a slow or dead voter soon becomes a spare.
         """
         configuration = self.state.configuration
+        # The leader itself completes the majority.
         needed = len(configuration.voters) // 2
         for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
             is_needed = needed > 0 and peer.name in configuration.voters
             if is_needed:
                 needed -= 1
+            # While the voters change, a commit needs two majorities, so no peer is a spare.
             peer.is_spare = not is_needed and not configuration.outgoing
 
     def _schedule_catch_up(self, now: float) -> None:
@@ -203,6 +215,7 @@ class Leader:
     # -- sending the log -----------------------------------------------------------------------------------------------
 
     def _replicate(self) -> None:
+        """Send all peers, including the spares, the entries that they lack."""
         self._spare_index = self.state.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
@@ -220,7 +233,7 @@ class Leader:
             size = sum([sum(map(len, batch.payloads)) for batch in message.batches])
             peer.sent(end, size)
             if peer.state is PeerState.PROBE and size > min(PROBE_BYTES, state.settings.append_bytes):
-                self._send_position(peer)  # A probe may be rejected, so it carries little data.
+                self._send_log_check(peer)  # A probe may be rejected, so it carries little data.
             else:
                 peer.commit = message.commit
                 state.effects.append(Send(peer.name, message, is_ordered=True))
@@ -254,24 +267,29 @@ class Leader:
                 peer.probe(peer.match + 1)
             self._send_heartbeat(peer)
             if peer.in_flight:
-                self._send_position(peer)
+                self._send_log_check(peer)
             if peer.state is PeerState.SNAPSHOT:
                 self._continue_snapshot(now, peer)
 
     def _send_heartbeat(self, peer: Peer) -> None:
-        """Send a heartbeat. It may overtake the entries in flight, so it names none of them."""
+        """Send a heartbeat, which must not wait behind entries in flight.
+
+        It may overtake them, so it names only an entry that the peer has confirmed. If nothing is in flight, a log
+        check serves as the heartbeat.
+        """
         if peer.in_flight:
             self.state.send(peer.name, self._empty_append(peer, peer.match))
         else:
-            self._send_position(peer)
+            self._send_log_check(peer)
 
-    def _send_position(self, peer: Peer) -> None:
+    def _send_log_check(self, peer: Peer) -> None:
         """Send an empty ``Append`` that names the last entry sent to the peer, to find out whether any was lost.
 
         The message is ordered after the entries in flight, so the peer rejects it only if it lacks that entry.
         """
         peer.commit = self.state.commit
-        self.state.effects.append(Send(peer.name, self._empty_append(peer, peer.next - 1), bool(peer.in_flight)))
+        message = self._empty_append(peer, peer.next - 1)
+        self.state.effects.append(Send(peer.name, message, is_ordered=bool(peer.in_flight)))
 
     def _empty_append(self, peer: Peer, previous: int) -> Append:
         state = self.state
@@ -287,7 +305,7 @@ class Leader:
         for peer in self.peers.values():
             sent = peer.next - 1 if peer.state is PeerState.REPLICATE else peer.match
             if peer.commit < min(sent, self.state.commit):
-                self._send_position(peer)
+                self._send_log_check(peer)
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
@@ -303,16 +321,17 @@ class Leader:
             self.state.slowdown.record(now, now - peer.heard_at)
         peer.heard_at = now
         peer.round = max(peer.round, round_number)
-        if self.reads.are_asked:
+        if self.reads.await_confirmation:
             self._answer_reads(now)
         return peer
 
     def peer_lost(self, name: str) -> None:
-        """React to a peer whose process seems to have ended. The next one may have an older disk: ask how far it is."""
+        """Forget the progress of a peer whose process seems to have ended, as it may return with an older disk."""
         before = self.peers.get(name)
         if before is not None:
             self.round += 1
-            peer = self.peers[name] = Peer(name, before.heard_at, self.state.log.last_index + 1, self.round)
+            peer = Peer(name, before.heard_at, next=self.state.log.last_index + 1, first_round=self.round)
+            self.peers[name] = peer
             peer.leaves_at = before.leaves_at
 
     def appended(self, now: float, peer: Peer, match: int) -> None:
@@ -342,13 +361,15 @@ class Leader:
         if is_late or peer.state is PeerState.SNAPSHOT:
             return
 
-        shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
-        # If the logs differ before this log begins, only the snapshot helps.
+        last_common_index, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        # If even the start of this log is too new to agree with the peer's, step back into the compacted part.
+        # ``_replicate_to`` then sends the snapshot.
         if term > message.hint_term:
-            shared -= 1
-        next_index = max(min(shared, message.hint_index), peer.match) + 1
+            last_common_index -= 1
+        next_index = max(min(last_common_index, message.hint_index), peer.match) + 1
         if next_index < peer.next:
-            if peer.in_flight:  # The peer will reject each of these messages too.
+            if peer.in_flight:
+                # The peer will reject each of these messages too. A new round marks those rejections as late.
                 self.round += 1
                 peer.resend_round = self.round
             peer.probe(next_index)
@@ -388,8 +409,11 @@ class Leader:
         elif now - peer.piece_at >= timeout_s:
             peer.piece_at = now
             self.round += 1
-            question = SnapshotPiece(state.group_id, state.term, self.round, state.snapshot, NO_PIECE, False, b"")
-            state.effects.append(Send(peer.name, question, is_ordered=True))
+            # This empty piece travels behind the real one. If its answer still asks for the real one, that was lost.
+            empty_piece = SnapshotPiece(
+                state.group_id, state.term, self.round, state.snapshot, NO_PIECE, is_last=False, data=b""
+            )
+            state.effects.append(Send(peer.name, empty_piece, is_ordered=True))
 
     def _read_piece(self, now: float, peer: Peer, point: SnapshotPoint) -> None:
         peer.piece_at = now
@@ -443,7 +467,10 @@ class Leader:
         self._replicate()
 
     def _finish_change(self, now: float) -> None:
-        """Leave a joint configuration once it is committed. Stop leading once a configuration without this node is."""
+        """Take the next step of a change of members, once its last configuration is committed.
+
+        A joint configuration is followed by the final one. If this node has no vote in the final one, it hands over.
+        """
         index, configuration = self.state.configurations[-1]
         if index > self.state.commit:
             return
@@ -466,7 +493,7 @@ class Leader:
             peer = self.peers.get(name)
             if name != state.name and (peer is None or peer.leaves_at is not None):
                 self.round += 1
-                self.peers[name] = Peer(name, now, state.log.last_index + 1, self.round)
+                self.peers[name] = Peer(name, heard_at=now, next=state.log.last_index + 1, first_round=self.round)
                 self._heartbeat_at = min(self._heartbeat_at, now + state.settings.heartbeat_s)
         for peer in self.peers.values():
             if peer.name not in members and peer.leaves_at is None:
@@ -484,17 +511,20 @@ class Leader:
         """Begin a read. Returns its ticket."""
         self.reads.ticket += 1
         # An urgent read must not wait behind a question that only some voters were asked.
-        if is_urgent and self._ask_all_at < inf:
+        were_only_some_asked = self._ask_all_at < inf
+        if is_urgent and were_only_some_asked:
             self._ask_all(now)
         self._confirm_leadership(now, is_urgent=is_urgent)
         return self.reads.ticket
 
     def _confirm_leadership(self, now: float, *, is_urgent: bool = True) -> None:
         """Ask the voters whether they still follow, if reads wait for that."""
-        if self.reads.are_waiting and self.has_committed:
+        if self.reads.need_new_round and self.has_committed:
             self.round += 1
             self.reads.asked(self.round)
-            has_asked_majority = not is_urgent and self._ask_majority(now)
+            has_asked_majority = False
+            if not is_urgent:
+                has_asked_majority = self._ask_majority(now)
             if not has_asked_majority:
                 self._ask_all(now)
             self._answer_reads(now)
@@ -517,10 +547,11 @@ class Leader:
             return False
 
         for peer in voters[:needed]:
-            self._ask(now, peer)
+            self._ask_to_confirm(now, peer)
         heartbeat_s = self.state.settings.heartbeat_s
         self._ask_all_at = now + PATIENCE_INTERVALS * heartbeat_s
         if len(idle) == len(peers):
+            # No heartbeat is needed until some peer has gone a whole interval without a question.
             self._heartbeat_at = max(self._heartbeat_at, min(peer.asked_at for peer in peers) + heartbeat_s)
         return True
 
@@ -528,9 +559,9 @@ class Leader:
         self._ask_all_at = inf
         for peer in self.peers.values():
             if self.state.configuration.is_voter(peer.name) and peer.asked_round < self.round:
-                self._ask(now, peer)
+                self._ask_to_confirm(now, peer)
 
-    def _ask(self, now: float, peer: Peer) -> None:
+    def _ask_to_confirm(self, now: float, peer: Peer) -> None:
         peer.asked_at = now
         peer.asked_round = self.round
         self._send_heartbeat(peer)
@@ -673,8 +704,8 @@ class PendingReads:
     leader at that moment, and this state machine has everything acknowledged by then. Reads that begin while a question
     is unanswered wait together for the next one.
 
-    There are no leader leases, which would save the question: when a leader's process seems to have ended, it is
-    replaced before such a lease would expire, even if that was an error.
+    A leader lease would save the question, but is not safe here. A leader whose process seems to have ended is replaced
+    at once, before its lease would expire, and it may in fact still be running.
     """
 
     def __init__(self, ticket: int) -> None:
@@ -691,12 +722,12 @@ class PendingReads:
         return self.ticket > self._ready
 
     @property
-    def are_asked(self) -> bool:
+    def await_confirmation(self) -> bool:
         """Whether a question is unanswered."""
         return self._asked != self._ready
 
     @property
-    def are_waiting(self) -> bool:
+    def need_new_round(self) -> bool:
         """Whether reads wait for the next question, and it can be sent."""
         return self.ticket > self._asked and self._asked == self._ready
 
@@ -707,7 +738,7 @@ class PendingReads:
 
     def confirmed(self, round_number: int) -> ReadsReady | None:
         """Process a majority's answers to the questions up to this one."""
-        if not self.are_asked or round_number < self._round:
+        if not self.await_confirmation or round_number < self._round:
             return None
         self._ready = self._asked
         return ReadsReady(self._ready)

@@ -29,8 +29,8 @@ from zmesh.state.protocol.lease_clocks import RENEWALS, HeldLease
 
 logger = logging.getLogger("zmesh.strong")
 
-# Leases are polled at this interval while somebody relies on one, because no timer counts the time in which the machine
-# sleeps.
+# Leases are polled at this interval while somebody relies on one. One long timer would notice an expiry too late after
+# the machine was suspended, because timers stop during that time.
 TICK_S: Final = 0.05
 # A renewal has at least this timeout.
 MIN_RENEWAL_TIMEOUT_S: Final = 1.0
@@ -60,8 +60,12 @@ class HeldLeases:
     lease is lost if no renewal succeeds in time, or if the store refuses to renew it. Its ``lost`` callback is then
     called once.
 
-    One task, ``_renewal_loop``, checks the leases at each tick. A node may have thousands of queued leases, so those
-    can be *deferred*: they are not checked until their renewal is due. All other leases are *polled*.
+    One task, ``_renewal_loop``, does the work in *ticks*, which are at least ``TICK_S`` apart. Each tick gives up
+    expired leases, sends a renewal if one is due, and decides how long to sleep. For example, a lease of 12 s is
+    renewed every 4 s. If a renewal gets no answer, another is sent every 3 s, until the lease has expired.
+
+    A node may have thousands of queued leases, so those can be *deferred*: no tick looks at them until their renewal is
+    due. All other leases are *polled* in each tick.
     """
 
     def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke, incidents: IncidentLog) -> None:
@@ -100,6 +104,8 @@ class HeldLeases:
 
     def __len__(self) -> int:
         return len(self._held)
+
+    # -- adding and ending leases --------------------------------------------------------------------------------------
 
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
         """Start to renew a lease."""
@@ -156,34 +162,32 @@ class HeldLeases:
                 logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
             del self._to_revoke[lease]
 
+    # -- renewing ------------------------------------------------------------------------------------------------------
+
     async def _renewal_loop(self) -> None:
         """Renew the leases that are due, and drop those that have expired, for as long as any is held."""
         renewal: asyncio.Task[None] | None = None
         sent_at = 0.0
         while self._held:
             now = self._clock()
-            is_unanswered = renewal is not None and not renewal.done()
-            # A renewal that is sent now should be answered at this time. The slower the store, the earlier one is due.
-            answered_at = now + self._durations_s[-1]
-            self._update_polled(answered_at)
+            is_renewal_pending = renewal is not None and not renewal.done()
+            # The next renewal will take about as long as the last one. So the slower the store, the earlier it is sent.
+            answer_expected_at = now + self._durations_s[-1]
+            self._update_polled(answer_expected_at)
 
             # Give up the leases that were not renewed in time.
-            expired = [lease_id for lease_id in self._polled if self._has_expired(lease_id, now, is_unanswered)]
+            expired = [lease_id for lease_id in self._polled if self._has_expired(lease_id, now, is_renewal_pending)]
             if expired:
-                likely_cause = NO_RENEWAL if is_unanswered else "this process was stalled"
-                why = self._failure or likely_cause
-                logger.warning(
-                    "this node's locks, elections or session could not be renewed, and have expired: %s", why
-                )
-                self._drop(expired, f"its lease could not be renewed in time: {why}")
+                self._drop_expired(expired, is_renewal_pending)
 
             # Send a renewal. If the previous one is overdue, both stay open, because either answer extends the leases.
-            due = self._due_leases(answered_at)
-            ttl_s = min((self._held[lease_id].lease.ttl_s for lease_id in due), default=inf)
-            is_overdue = now >= sent_at + ttl_s / OVERLAPPING_RENEWALS
-            if due and (not is_unanswered or is_overdue):
+            due = self._due_leases(answer_expected_at)
+            shortest_ttl_s = min((self._held[lease_id].lease.ttl_s for lease_id in due), default=inf)
+            is_overdue = now >= sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS
+            if due and (not is_renewal_pending or is_overdue):
                 sent_at = now
-                renewal = self._tasks.spawn(self._send_renewal(due, max(MIN_RENEWAL_TIMEOUT_S, ttl_s)), "lease renewal")
+                timeout_s = max(MIN_RENEWAL_TIMEOUT_S, shortest_ttl_s)
+                renewal = self._tasks.spawn(self._send_renewal(due, timeout_s), "lease renewal")
                 renewal.add_done_callback(lambda _task: self._has_changed.set())
 
             self._has_changed.clear()
@@ -196,12 +200,9 @@ class HeldLeases:
             if self._names or any(lease.validity_s != lease.ttl_s for lease in leases):
                 continue
 
-            # Otherwise, sleep until there is something to do.
+            # Otherwise, sleep until the next deadline. A new lease or a renewal's answer ends the sleep early.
             if due and renewal is not None and not renewal.done():
-                # The answer ends this wait. Until then, only an overlapping renewal or an expiry can become due.
-                ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
-                wake_times = [lease.valid_until for lease in leases if not lease.is_queued]
-                wake_times.append(sent_at + ttl_s / OVERLAPPING_RENEWALS)
+                wake_times = self._wake_times_during_renewal(sent_at)
             else:
                 wake_times = [lease.renew_at for lease in leases]
             if self._deferred:
@@ -211,22 +212,29 @@ class HeldLeases:
                 async with asyncio.timeout(min(wake_times) - self._clock()):
                     await self._has_changed.wait()
 
-    def _update_polled(self, answered_at: float) -> None:
-        """Move leases between ``_polled`` and ``_deferred``. ``answered_at`` is when a renewal sent now would return.
+    def _wake_times_during_renewal(self, sent_at: float) -> list[float]:
+        """Return when to act if a renewal stays unanswered: at each expiry, and when the renewal becomes overdue."""
+        leases = self._polled.values()
+        shortest_ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
+        expiries = [lease.valid_until for lease in leases if not lease.is_queued]
+        return [*expiries, sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS]
+
+    def _update_polled(self, answer_expected_at: float) -> None:
+        """Move leases between ``_polled`` and ``_deferred``.
 
         If there are many leases, a queued one is polled only once it is due, or a long queue would slow every tick.
         """
         are_few = len(self._held) <= RENEWED_TOGETHER
         while self._deferred:
             renew_at, lease_id = self._deferred[0]
-            if renew_at > answered_at and not are_few:
+            if renew_at > answer_expected_at and not are_few:
                 break
             heappop(self._deferred)
             self._start_polling(lease_id)
         if are_few:
             return
         for lease in list(self._polled.values()):
-            if lease.is_queued and lease.renew_at > answered_at:
+            if lease.is_queued and lease.renew_at > answer_expected_at:
                 del self._polled[lease.lease_id]
                 heappush(self._deferred, (lease.renew_at, lease.lease_id))
 
@@ -234,28 +242,15 @@ class HeldLeases:
         if lease_id in self._held:
             self._polled[lease_id] = self._held[lease_id].lease
 
-    def _due_leases(self, answered_at: float) -> list[int]:
-        """Return the leases to renew now, given that the renewal would be answered at ``answered_at``."""
+    def _due_leases(self, answer_expected_at: float) -> list[int]:
+        """Return the leases to renew now, given that the renewal would be answered at ``answer_expected_at``."""
         leases = self._polled.values()
-        horizon = answered_at
+        due_by = answer_expected_at
         are_few = len(self._held) <= RENEWED_TOGETHER
-        if are_few and any(answered_at >= lease.renew_at for lease in leases):
+        if are_few and any(answer_expected_at >= lease.renew_at for lease in leases):
             # A request is needed anyway, so it also takes the leases that would become due before the next one.
-            horizon += min(lease.validity_s for lease in leases) / RENEWALS
-        return [lease.lease_id for lease in leases if horizon >= lease.renew_at]
-
-    def _has_expired(self, lease_id: int, now: float, is_unanswered: bool) -> bool:
-        """Whether to give a lease up.
-
-        - A queued lease is kept until a renewal fails, because queueing again would slow the store further.
-        - A named lease is given up as soon as it may have expired.
-        - Any other lease gets a short grace period while a renewal is unanswered.
-        """
-        lease = self._held[lease_id].lease
-        if lease.is_queued and self._failure is None:
-            return False
-        grace_s = MIN_RENEWAL_TIMEOUT_S if is_unanswered and lease_id not in self._names else 0.0
-        return not lease.is_held(now - grace_s)
+            due_by += min(lease.validity_s for lease in leases) / RENEWALS
+        return [lease.lease_id for lease in leases if due_by >= lease.renew_at]
 
     async def _send_renewal(self, leases: list[int], timeout_s: float) -> None:
         asked_at = self._clock()
@@ -278,7 +273,30 @@ class HeldLeases:
             if lease in self._held:
                 self._held[lease].lease.renewed(asked_at)
         why = "the store revoked its lease: this node was presumed dead, or the policy no longer allows it"
-        self._drop(sorted(set(leases).difference(renewed)), why)
+        refused = sorted(set(leases).difference(renewed))
+        self._drop(refused, why)
+
+    # -- losing leases -------------------------------------------------------------------------------------------------
+
+    def _has_expired(self, lease_id: int, now: float, is_renewal_pending: bool) -> bool:
+        """Whether to give a lease up.
+
+        - A queued lease is kept until a renewal fails, because queueing again would slow the store further.
+        - A named lease is given up as soon as it may have expired.
+        - Any other lease gets a short grace period while a renewal is unanswered.
+        """
+        lease = self._held[lease_id].lease
+        if lease.is_queued and self._failure is None:
+            return False
+        grace_s = MIN_RENEWAL_TIMEOUT_S if is_renewal_pending and lease_id not in self._names else 0.0
+        return not lease.is_held(now - grace_s)
+
+    def _drop_expired(self, expired: list[int], is_renewal_pending: bool) -> None:
+        # If no renewal has failed or is pending, this process did not even get to send one.
+        likely_cause = NO_RENEWAL if is_renewal_pending else "this process was stalled"
+        why = self._failure or likely_cause
+        logger.warning("this node's locks, elections or session could not be renewed, and have expired: %s", why)
+        self._drop(expired, f"its lease could not be renewed in time: {why}")
 
     def _drop(self, leases: list[int], why: str) -> None:
         """Forget lost leases, notify their holders, and report the named ones."""
