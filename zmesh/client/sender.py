@@ -88,7 +88,7 @@ class SessionSource(Protocol):
     """The methods of ``BlockingClient`` through which this module gets its sessions."""
 
     @property
-    def _attaching(self) -> Attachment: ...
+    def _attachment(self) -> Attachment: ...
 
     def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None: ...
 
@@ -114,7 +114,7 @@ class RequestQueue:
         self._sessions: list[NodeSession] = []
 
     def start(self, request: Request, limits: TimeLimits | None = None) -> None:
-        queued = QueuedRequest(request, self._client._attaching)
+        queued = QueuedRequest(request, self._client._attachment)
         queued.limits = limits or queued.limits
         self._send(queued)
         self.pending.append(queued)
@@ -178,7 +178,7 @@ class RequestQueue:
 
 def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
     """Send one request and return its result. If the wait is interrupted, the request is cancelled."""
-    limits = TimeLimits.of(request, client._attaching.config.request_timeout_s)
+    limits = TimeLimits.of(request, client._attachment.config.request_timeout_s)
     session = client._idle_session(on_progress)
     # This fast path for an attached client saves about a tenth of its CPU time.
     if session is not None:
@@ -209,7 +209,7 @@ class BlockingSender:
         return BlockingReplyStream(self.client, request, on_progress)
 
     async def try_attach(self, request: Request) -> bool:
-        session = self.client._session_for(PendingRequest(request, self.client._attaching), None)
+        session = self.client._session_for(PendingRequest(request, self.client._attachment), None)
         session.close()
         return session.is_attached
 

@@ -1,9 +1,17 @@
 """Authorization for all frontends: HTTP, WebSocket, ZeroMQ, MCP, A2A and the commands of ``zmesh``.
 
-A frontend executes each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls
-``rights.check`` before it acts. The ``AuthorizedRequest`` remembers these checks, repeats them when the policy or the
-token changes, and interrupts the request if one fails. Whatever outlives a request, such as a subscription to a group,
-uses ``rights.listen`` instead.
+A frontend handles a request like this::
+
+    rights = validator.caller(bearer_token, Frontend.HTTP)  # raises Unauthenticated
+    with AuthorizedRequest(rights):
+        rights.check("read", key)  # raises Refused
+        ...
+
+The ``AuthorizedRequest`` remembers each check, repeats it when the policy or the token changes, and interrupts the
+request if it fails. Whatever outlives a request, such as a subscription to a group, uses ``rights.listen`` instead.
+
+Renewing a token gives it a new *secret* under the same name. Each secret is a ``Token`` object, which is looked up by
+the secret's hash, its *digest*. All secrets of one token have the same ``identity``.
 
 ``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
@@ -38,6 +46,8 @@ if TYPE_CHECKING:
 TOKEN_POLL_S: Final = 1.0
 # This many revoked tokens are remembered, so that the audit log can name them.
 MAX_REVOKED: Final = 1000
+# These two values of ``Act`` allow a client to receive events. Watching is the narrower right: it does not allow
+# joining a queue group, whose members take events away from each other.
 SUBSCRIBE: Final = "subscribe to"
 WATCH: Final = "watch"
 # This matches the names that ``zmesh token`` generates when the user does not name a token.
@@ -97,6 +107,8 @@ class ClientRights:
         """The owner name that is stored with the client's jobs, or "" if the client has no token."""
         return ""
 
+    # -- checks --------------------------------------------------------------------------------------------------------
+
     def may(self, act: str, target: str | int) -> bool:
         """Return whether the action is allowed. Unlike ``decide``, this method does not record refusals."""
         return self._node_may(act, target)
@@ -118,7 +130,7 @@ class ClientRights:
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
             except Refused as error:
-                self._record(error, "node", _described(act, target), NODE_RULE)
+                self._record(error, cause="node", what=_described(act, target), rule=NODE_RULE)
                 raise
 
     def check(self, act: str, target: str | int) -> None:
@@ -141,15 +153,22 @@ class ClientRights:
     def record_refusal(self, error: BaseException | None) -> None:
         """Record the error that has ended a request, if it is a ``Refused`` that has not been recorded yet."""
         if isinstance(error, Refused) and error not in _recorded:
-            self._record(error, "node", "", NODE_RULE)
+            self._record(error, cause="node", rule=NODE_RULE)
 
     def _record(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
-        """Count a refusal and return its error. It is audited only if the client has a name and there is a ``rule``."""
+        """Count a refusal, and return its error for the caller to raise.
+
+        ``cause`` says what has refused: the "token", its "limits", the "policy" for its roles, or the rights of the
+        "node". If the client has a token and a ``rule`` is given, the audit log gets an entry too. That entry says
+        ``what`` the client tried to do, and which ``rule`` forbids it.
+        """
         _recorded.add(error)
         who = f"token {self.name}" if self.name and rule else ""
         with suppress(NetworkError):  # The node may have left the mesh.
             self.network.note_refusal(self.frontend, cause, who, what or str(error), rule)
         return error
+
+    # -- changes of the rights -----------------------------------------------------------------------------------------
 
     def listen(self, listener: Listener) -> Listener:
         """Call ``listener`` whenever these rights may have changed. Returns a function that unsubscribes."""
@@ -162,6 +181,7 @@ class ClientRights:
         self._listeners[listener] = None
 
     def _subscribe(self) -> Listener:
+        """Start watching what can change these rights. Returns a function that stops watching."""
         return self.network.on_policy_change(self._notify_listeners)
 
     def _remove_listener(self, listener: Listener) -> None:
@@ -191,6 +211,7 @@ class Caller(ClientRights):
         # This caches the result of the last token check.
         self._is_valid = True
         self._limits = token.limits()
+        # If this is set, the caller switches to a newer secret when its own expires. See ``across_renewals``.
         self.follows_renewals = False
 
     @property
@@ -249,6 +270,8 @@ class Caller(ClientRights):
             self._limits = token.limits()
         self._notify_listeners()
 
+    # -- checks --------------------------------------------------------------------------------------------------------
+
     def may(self, act: str, target: str | int) -> bool:
         roles = self._token.roles
         return (
@@ -263,14 +286,14 @@ class Caller(ClientRights):
             text = (
                 f"the token {self.name!r} does not allow you to {what}: create one with {_missing_right(act, target)}"
             )
-            raise self._record(Refused(text), "limits", what, "the limits of the token")
+            raise self._record(Refused(text), cause="limits", what=what, rule="the limits of the token")
         roles = self._token.roles
         if roles:
             try:
                 self.network.check_roles(roles, zmesh.security.Act(act), target, who=f"token {self.name}")
             except Refused as error:
                 # ``check_roles`` has already written this refusal to the audit log.
-                self._record(error, "policy")
+                self._record(error, cause="policy")
                 raise
         if act in (SUBSCRIBE, WATCH):
             super().decide(act, target)
@@ -280,6 +303,7 @@ class Caller(ClientRights):
         limits = self._limits
         if limits is None:
             return True
+        # The limits have the form of a policy whose rules apply to everybody, so any actor will do.
         everybody = limits.actor("", ())
         acts = zmesh.security.Act
         if isinstance(target, str):
@@ -292,6 +316,8 @@ class Caller(ClientRights):
         capabilities = agent.capabilities if agent is not None else ()
         return any(limits.find(everybody, acts.ASK, capability) is not None for capability in capabilities)
 
+    # -- the token's validity ------------------------------------------------------------------------------------------
+
     def is_valid(self) -> bool:
         try:
             known = self._tokens.known()
@@ -299,6 +325,7 @@ class Caller(ClientRights):
             known = {}
         token = self._token
         at_ms = now_ms()
+        # ``known`` has the same objects until the file is read again, so comparing by identity is a cheap test.
         is_unchanged = self._is_valid and known.get(token.digest) is token
         if not is_unchanged or at_ms >= token.expires_ms:
             self.refresh(known, at_ms)
@@ -308,27 +335,33 @@ class Caller(ClientRights):
         """Reload the caller's token from ``known``. Notify the listeners if the token has changed or become invalid."""
         token = known.get(self._token.digest)
         if self.follows_renewals and (token is None or at_ms >= token.expires_ms):
-            valid = (secret for secret in known.values() if at_ms < secret.expires_ms)
-            token = next((secret for secret in valid if secret.identity == self._token.identity), None)
+            token = self._other_valid_secret(known, at_ms)
         if token is None or at_ms >= token.expires_ms:
             self._set_token(None)
         elif token is not self._token or not self._is_valid:
             self._set_token(token)
-            # Adopt even an equal token, which ``_set_token`` ignores, because ``is_valid`` compares by identity.
+            # ``_set_token`` keeps the old object if the new one is equal, but ``is_valid`` needs the current object.
             self._token = token
+
+    def _other_valid_secret(self, known: Mapping[bytes, Token], at_ms: int) -> Token | None:
+        """Return an unexpired secret of this caller's token, or None if there is none."""
+        for secret in known.values():
+            if at_ms < secret.expires_ms and secret.identity == self._token.identity:
+                return secret
+        return None
 
     def check_valid(self) -> None:
         if not self.is_valid():
             error = Unauthenticated(f"the token {self.name!r} is not valid any more: {_advice(self.frontend)}")
-            raise self._record(error, "token", "go on", _why_invalid(self._token))
+            raise self._record(error, cause="token", what="go on", rule=_why_invalid(self._token))
 
     def _subscribe(self) -> Listener:
         stop = super()._subscribe()
-        watched = self._tokens.watch(self)
+        self._tokens.watch(self)
 
         def stop_both() -> None:
             stop()
-            del watched[self]
+            del self._tokens.watched[self]
 
         return stop_both
 
@@ -487,8 +520,10 @@ class TokenValidator:
         self._tokens = tokens
         self._tasks = tasks
         self._known: Mapping[bytes, Token] = {}
+        # These tokens have disappeared from the file. They are kept so that the audit log can name them.
         self._revoked: dict[bytes, Token] = {}
-        self._watched: dict[Caller, None] = {}
+        # These callers have open requests or subscriptions, so their tokens are polled.
+        self.watched: dict[Caller, None] = {}
         self._poll_timer: asyncio.TimerHandle | None = None
 
     def known(self) -> Mapping[bytes, Token]:
@@ -524,7 +559,13 @@ class TokenValidator:
             problem = f"this token is not valid: {token.name!r} has expired"
             advice = f"use its latest secret, or run 'zmesh renew-token {token.name}' on the gateway's machine"
             self._expiry.log_refusal(token, address, advice)
-        token = token or self._revoked.get(digest)
+        self._audit_failed_login(token or self._revoked.get(digest), digest, frontend, address)
+        error = Unauthenticated(f"{problem}: {advice}")
+        _recorded.add(error)
+        raise error
+
+    def _audit_failed_login(self, token: Token | None, digest: bytes, frontend: Frontend, address: str) -> None:
+        """Record a refusal under the name of an expired or revoked ``token``, or else under the client's address."""
         if token is not None:
             who = f"token {token.name}"
             what = f"enter from {address}"
@@ -535,21 +576,19 @@ class TokenValidator:
             rule = "the token is wrong" if digest else "there is no token"
         with suppress(NetworkError):  # The node may have left the mesh.
             self._network.note_refusal(frontend, "token", who, what, rule)
-        error = Unauthenticated(f"{problem}: {advice}")
-        _recorded.add(error)
-        raise error
 
-    def watch(self, caller: Caller) -> dict[Caller, None]:
-        """Recheck the token of ``caller`` periodically. To stop, delete ``caller`` from the returned dict."""
-        self._watched[caller] = None
+    # -- polling the token file ----------------------------------------------------------------------------------------
+
+    def watch(self, caller: Caller) -> None:
+        """Recheck the token of ``caller`` periodically, for as long as it stays in ``watched``."""
+        self.watched[caller] = None
         if self._poll_timer is None:
             self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)
-        return self._watched
 
     def _start_poll(self) -> None:
         """Start checking the tokens. The next poll is scheduled first, so that a failure does not end the polling."""
         self._poll_timer = None
-        if self._watched and self._network.is_joined:
+        if self.watched and self._network.is_joined:
             self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)
             self._tasks.spawn(self._poll_tokens(), "checking tokens")
 
@@ -560,7 +599,7 @@ class TokenValidator:
             # The token file is unreadable, so treat all tokens as invalid. New requests will report the error.
             known = {}
         at_ms = now_ms()
-        for caller in list(self._watched):
+        for caller in list(self.watched):
             caller.refresh(known, at_ms)
             if not caller.follows_renewals and at_ms < caller.expires_ms:
                 self._expiry.note_use(caller.digest)

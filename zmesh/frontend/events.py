@@ -1,4 +1,10 @@
-"""``EventBuffer``: the messages that wait for a client. ``zmesh mcp`` imports this before the library is loaded."""
+"""``EventBuffer``: the messages that wait for a client of a frontend, such as a WebSocket.
+
+The handler of the client's agent calls ``add`` for each message. The frontend calls ``take`` to get the next message to
+send, and ``end`` once the client has handled it.
+
+``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +19,10 @@ from msgspec import Struct
 from zmesh.base.model import AgentMessage, MessagePriority, Overflow, now_ms
 from zmesh.frontend.errors import GONE, ClientGone
 
-# This limit applies only to a buffer with ``DROP_OLDEST``.
-MAX_EVENTS: Final = 1000
+# Every buffer has room for this many bytes of published events.
 MAX_EVENT_BYTES: Final = 8 * 1024 * 1024
+# A buffer with ``DROP_OLDEST`` also limits their number.
+MAX_EVENTS: Final = 1000
 # A buffer with ``DROP_NEWEST`` limits only its bytes, and adds this overhead for each event.
 EVENT_OVERHEAD_BYTES: Final = 256
 # Bare PUB and SUB sockets queue 2,000 messages between them. A client can borrow room for as many events of 16 KiB.
@@ -65,28 +72,29 @@ class BurstQuota:
 
 
 class BufferedMessage(Struct, eq=False):
-    """A message in an ``EventBuffer``. Its handler waits for ``outcome``, unless that is None."""
+    """A message in an ``EventBuffer``, with the number by which the client refers to it."""
 
     number: int
     message: AgentMessage
+    # The agent's handler awaits this future, which gets the client's answer. It is None for a droppable event.
     outcome: asyncio.Future[AgentMessage | None] | None
     # This many events were dropped just before this message, and have not been reported yet.
     missed_before: int = 0
+    # The client has been given the message: by ``take``, or by a frontend that reads ``entries`` directly.
     is_read: bool = False
     # The message counts against the ``BurstQuota``, instead of the buffer's own limits.
     is_borrowed: bool = False
 
 
 class EventBuffer:
-    """The messages for one client, from their arrival until they are handled.
+    """The messages for one client, from their arrival until they are handled. There are two kinds.
 
-    A published event must not delay its publisher. So a full buffer borrows memory from its ``BurstPool``. If that
-    fails too, the buffer drops an event and counts it as missed.
+    A published event is *droppable*, because it must not delay its publisher. If the buffer is full, it borrows memory
+    from its ``BurstPool``. If that fails too, it drops an event, and tells the client how many it has *missed*.
 
     A message that is addressed to the client's agent is never dropped. This covers direct, durable and queue group
     messages. For such a message, ``add`` returns a future, which the agent's handler awaits until ``end`` is called. So
-    the agent's mailbox limits the number of these messages, and the mesh learns whether the client has really handled
-    them.
+    the agent's mailbox limits the number of these messages, and the mesh learns whether the client has handled them.
     """
 
     def __init__(
@@ -113,8 +121,11 @@ class EventBuffer:
         # These two count the published events in the buffer, apart from borrowed ones and those with a future.
         self._event_count = 0
         self._event_bytes = 0
+        # This many dropped events are neither reported yet, nor noted in the ``missed_before`` of an entry.
         self._missed = 0
         self._wakeup = asyncio.Event()
+
+    # -- the agent's side ----------------------------------------------------------------------------------------------
 
     def add(self, message: AgentMessage, *, waits: bool = False) -> asyncio.Future[AgentMessage | None] | None:
         """Queue a message. Returns a future that ``end`` resolves, or None for a published event.
@@ -126,6 +137,7 @@ class EventBuffer:
         if waits or message.to_agent is not None:
             outcome = asyncio.get_running_loop().create_future()
         else:
+            # Find room for a droppable event: in the buffer, in the pool, or by dropping an event.
             while self._is_full(len(message.payload)):
                 is_borrowed = self._quota.borrow(message)
                 if is_borrowed:
@@ -135,7 +147,8 @@ class EventBuffer:
                     return None
                 self._drop_oldest()
 
-        # With ``DROP_NEWEST``, the gap lies just before this message. With ``DROP_OLDEST``, it precedes the queue.
+        # The client learns of dropped events at the place where they are missing. With ``DROP_NEWEST``, that is just
+        # before this message. With ``DROP_OLDEST``, it is at the front of the queue, where ``take`` reports them.
         missed_before = 0 if self._drops_oldest else self.take_missed()
         entry = BufferedMessage(next(self._numbers), message, outcome, missed_before)
         self.entries[entry.number] = entry
@@ -143,6 +156,7 @@ class EventBuffer:
         queue = self._urgent if is_urgent else self._ordinary
         queue[entry] = None
 
+        # Account for the entry according to its kind. ``end`` reverses this.
         if is_borrowed:
             entry.is_borrowed = True
         elif outcome is None:
@@ -159,9 +173,9 @@ class EventBuffer:
     def _is_full(self, size_bytes: int) -> bool:
         if not self._drops_oldest:
             return self._event_bytes + self._event_count * EVENT_OVERHEAD_BYTES >= MAX_EVENT_BYTES
-        return self._event_count >= MAX_EVENTS or (
-            self._event_count > 0 and self._event_bytes + size_bytes > MAX_EVENT_BYTES
-        )
+        if self._event_count == 0:
+            return False  # An empty buffer takes an event of any size.
+        return self._event_count >= MAX_EVENTS or self._event_bytes + size_bytes > MAX_EVENT_BYTES
 
     def _drop_oldest(self) -> None:
         oldest = next(entry for entry in itertools.chain(self._ordinary, self._urgent) if entry.outcome is None)
@@ -180,6 +194,8 @@ class EventBuffer:
         self._missed = 0
         return missed
 
+    # -- the client's side ---------------------------------------------------------------------------------------------
+
     @property
     def is_ready(self) -> bool:
         """Whether ``take`` would return at once."""
@@ -194,13 +210,16 @@ class EventBuffer:
             self._wakeup.clear()
             await self._wakeup.wait()
         queue = self._urgent or self._ordinary
-        if self._missed and (self._drops_oldest or not queue):
+        # The events in ``_missed`` are older than all queued ones with ``DROP_OLDEST``, and otherwise newer.
+        is_gap_next = self._drops_oldest or not queue
+        if self._missed and is_gap_next:
             return self.take_missed()
         entry = next(iter(queue))
         missed = entry.missed_before
         if missed:
             entry.missed_before = 0
             return missed
+
         del queue[entry]
         entry.is_read = True
         if entry.outcome is None:
@@ -215,14 +234,21 @@ class EventBuffer:
         self._urgent.pop(entry, None)
         if entry.missed_before:
             self.miss(entry.missed_before)
-        if entry.is_borrowed:
-            self._quota.release(entry.message)
-        elif entry.outcome is None:
-            self._event_count -= 1
-            self._event_bytes -= len(entry.message.payload)
-        elif entry.outcome.done():
+
+        # A droppable event only gives back its room.
+        if entry.outcome is None:
+            if entry.is_borrowed:
+                self._quota.release(entry.message)
+            else:
+                self._event_count -= 1
+                self._event_bytes -= len(entry.message.payload)
             return
-        elif error is None or entry.message.to_agent is None:
+
+        # Any other message has a handler, which may still be waiting. The handler of a published event never fails.
+        if entry.outcome.done():
+            return
+        is_published = entry.message.to_agent is None
+        if error is None or is_published:
             entry.outcome.set_result(answer)
         else:
             entry.outcome.set_exception(error)

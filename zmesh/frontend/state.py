@@ -5,6 +5,9 @@ value, and not whether it existed.
 
 A *strong* key is in the Raft store, and has a revision. All other keys are in the *weak* store, where concurrent writes
 leave several values, called *siblings*. A vector clock tells which of them a writer has *seen*, and so replaces.
+
+A weak key can hold an ordinary value and CRDTs, such as a counter, side by side. Its *contents* are a dict with one
+entry for each such *kind*.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ READ: Final = "read"
 WRITE: Final = "write"
 # The kind under which a value of the Raft store is listed.
 STRONG: Final = "strong"
+# The kind of an ordinary value in the weak store. All its other kinds are CRDTs.
+VERSIONED: Final = "versioned"
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 
 
@@ -87,10 +92,11 @@ class ClientState:
         """Whether both the caller and the node may read a key."""
         return self._state.may_read(key) and self._rights.may(READ, key)
 
-    def _shows(self, key: str) -> bool:
+    def _may_list(self, key: str) -> bool:
         """Whether a list or a watch may include this key.
 
-        During a dry run of a policy (``zmesh policy observe``), ``decide`` counts the keys that the policy would hide.
+        The result is that of ``may_read``. The further call of ``decide`` only serves a dry run of a policy (``zmesh
+        policy observe``): it counts the keys that the observed policy would hide.
         """
         is_shown = self.may_read(key)
         if is_shown:
@@ -111,7 +117,7 @@ class ClientState:
         """Return a key's value, or None if it has none."""
         self._rights.check(READ, key)
         found = await self._state.get(key, consistency=consistency, **self._timeout_option)
-        return found and self._readable(found)
+        return None if found is None else self._in_client_format(found)
 
     async def read(
         self, key: str, consistency: ConsistencyLevel, *, with_conflicts: bool, with_other: bool = False
@@ -132,15 +138,19 @@ class ClientState:
         except ConcurrentWrites:
             if not with_conflicts:
                 raise
+            # The store has chosen no winner, so present the latest sibling as the value.
             found = next(reversed(await self._state.siblings(key)), None)
+
         conflicts = []
         if found is not None and with_conflicts and consistency is not ConsistencyLevel.STRONG:
             siblings = await self._state.siblings(key)
             conflicts = [sibling for sibling in siblings if sibling.vector_clock != found.vector_clock]
             if len(conflicts) == len(siblings):  # A write has replaced the value since the read.
                 conflicts = []
-        other = {kind: for_json(value) for kind, value in contents.items() if kind != "versioned"}
-        return KeyState(key, found and self._readable(found), [self._readable(sibling) for sibling in conflicts], other)
+
+        other = {kind: for_json(value) for kind, value in contents.items() if kind != VERSIONED}
+        current = None if found is None else self._in_client_format(found)
+        return KeyState(key, current, [self._in_client_format(sibling) for sibling in conflicts], other)
 
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
@@ -151,7 +161,7 @@ class ClientState:
     async def siblings(self, key: str) -> list[DistributedState]:
         """Return all concurrent values of a key, the latest last."""
         self._rights.check(READ, key)
-        return [self._readable(sibling) for sibling in await self._state.siblings(key)]
+        return [self._in_client_format(sibling) for sibling in await self._state.siblings(key)]
 
     async def count(self, key: str) -> int:
         """The value of a counter."""
@@ -160,7 +170,7 @@ class ClientState:
 
     async def keys(self, prefix: str) -> list[str]:
         """The keys with a prefix that the caller may read."""
-        return [key for key in await self._state.keys(prefix) if self._shows(key)]
+        return [key for key in await self._state.keys(prefix) if self._may_list(key)]
 
     async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
         """Return ``(key, kind, value)`` for each key with this prefix that the caller may read."""
@@ -173,9 +183,10 @@ class ClientState:
             for key in keys:
                 contents = await self._contents(key)
                 found.extend((key, kind, value) for kind, value in contents.items())
-        return [(key, kind, value) for key, kind, value in found if self._shows(key)]
+        return [(key, kind, value) for key, kind, value in found if self._may_list(key)]
 
-    def _readable(self, state: DistributedState) -> DistributedState:
+    def _in_client_format(self, state: DistributedState) -> DistributedState:
+        """Convert a packed value to JSON, unless the client wants it packed."""
         return state if self._keeps_packed else msgspec.structs.replace(state, data=readable_bytes(state.data))
 
     # -- watching ------------------------------------------------------------------------------------------------------
@@ -185,49 +196,54 @@ class ClientState:
     ) -> AsyncGenerator[tuple[str, dict[str, Any]]]:
         """Yield the keys with a prefix and their contents, and then each change. The contents of a removal are empty.
 
-        Keys are left out while the caller may not read them, and are yielded as soon as it may. Each is read after
-        ``until_ready()``.
+        Keys are left out while the caller may not read them, and are yielded as soon as it may. ``until_ready()`` is
+        awaited before each read, so that a slow client gets the value that is current when it is ready.
         """
-        # This has the keys whose values the caller has received. A key maps to True if the caller has since lost the
-        # right to read it, and so may have missed changes.
-        shown: dict[str, bool] = {}
+        # This has an entry for each key that the caller has received. The entry turns True when the caller loses the
+        # right to read the key, because it may miss changes from then on.
+        is_stale_by_key: dict[str, bool] = {}
 
         def mark_unreadable() -> None:
-            unreadable = [key for key in shown if not self.may_read(key)]
-            shown.update(dict.fromkeys(unreadable, True))
+            is_stale_by_key.update({key: True for key in is_stale_by_key if not self.may_read(key)})
 
         stop = self._rights.listen(mark_unreadable)
         try:
             async with aclosing(with_rights_changes(self._rights, self._state.watch(prefix))) as changes:
                 async for changed in changes:
-                    # None stands for a change of the caller's rights.
-                    keys = await self._withheld(prefix, shown) if changed is None else [changed]
+                    if changed is None:
+                        # The caller's rights have changed, so it may now read keys that were left out.
+                        keys = await self._keys_to_catch_up(prefix, is_stale_by_key)
+                    else:
+                        keys = [changed]
                     for key in keys:
                         if until_ready is not None and self.may_read(key):
                             await until_ready()
-                        contents = await self._contents_if_readable(key)
+                        contents = await self._contents_if_allowed(key)
+                        if contents is None:
+                            continue
                         if contents:
-                            shown[key] = False
+                            is_stale_by_key[key] = False
                             yield key, contents
-                        # Report a removal only if the caller has seen the key.
-                        elif contents is not None and key in shown:
-                            del shown[key]
+                        elif key in is_stale_by_key:
+                            # The key was removed, which matters only to a caller that has received it.
+                            del is_stale_by_key[key]
                             yield key, contents
         finally:
             stop()
 
-    async def _withheld(self, prefix: str, shown: Mapping[str, bool]) -> list[str]:
-        """The keys that a watch has left out."""
-        unknown = [key for key in await self._state.keys(prefix) if key not in shown]
-        return unknown + [key for key, is_stale in shown.items() if is_stale]
+    async def _keys_to_catch_up(self, prefix: str, is_stale_by_key: Mapping[str, bool]) -> list[str]:
+        """Return the keys that a watch has never sent, and those whose changes it may have left out."""
+        unknown = [key for key in await self._state.keys(prefix) if key not in is_stale_by_key]
+        return unknown + [key for key, is_stale in is_stale_by_key.items() if is_stale]
 
-    async def _contents_if_readable(self, key: str) -> dict[str, Any] | None:
+    async def _contents_if_allowed(self, key: str) -> dict[str, Any] | None:
+        """Return a key's contents, or None if the caller lacks the right to them before or after the read."""
         try:
             contents = await self._contents(key) if self.may_read(key) else None
         except Refused:
             # The node has lost its own right in the meantime.
             return None
-        return contents if self._shows(key) else None
+        return contents if self._may_list(key) else None
 
     async def watch_values(
         self,
@@ -288,9 +304,11 @@ class ClientState:
         agent_id: int = 0,
     ) -> WriteResult:
         """Write a key. With ``seen``, a strong key that has changed meanwhile raises ``ValueChanged``."""
-        # Only ``State.put`` records the writer of a strong key, but it supports neither a condition nor a ttl.
-        records_writer = agent_id and seen is None and ttl_s is None
-        if consistency is ConsistencyLevel.STRONG and not records_writer:
+        # A strong key can be written in two ways. Only ``put_strong`` supports a condition and a ttl, and only ``_put``
+        # records which agent has written. If the caller asks for both, the agent is not recorded.
+        has_condition_or_ttl = seen is not None or ttl_s is not None
+        if consistency is ConsistencyLevel.STRONG and (has_condition_or_ttl or not agent_id):
+            # For a strong key, ``seen`` has the form {"strong": REVISION}.
             revision = None if seen is None else seen.get(STRONG, 0)
             return await self.put_strong(key, data, ttl_s=ttl_s, revision=revision)
         self._rights.check(WRITE, key)
@@ -353,8 +371,9 @@ class ClientState:
     async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:
         """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""
         self._rights.check(WRITE, key)
-        checks_existence = consistency is EVENTUAL and self.may_read(key)
-        existed = not checks_existence or bool(await self._contents(key))
+        existed = True
+        if consistency is EVENTUAL and self.may_read(key):
+            existed = bool(await self._contents(key))
         await self._state.delete(key, consistency=consistency)
         await self._state.flushed()
         return existed or not self.may_read(key)

@@ -1,4 +1,9 @@
-"""``Node``: creates all parts of a running node, connects them, starts them, and closes them in the right order."""
+"""``Node``: creates all parts of a running node, connects them, starts them, and closes them in the right order.
+
+The *data plane* (``plane``) carries messages on the event loop. The *control plane* (``control``) has a thread of its
+own, and keeps the node in the mesh. It reports changes to the event loop as *notices*. The node describes itself to the
+mesh in its *record*, and its *home* holds its keys and files.
+"""
 
 from __future__ import annotations
 
@@ -176,22 +181,7 @@ class Node:
             self._environment.transports.connection_to,
             self.one_way_diagnosis.reason,
         )
-        identity = self.home.identity
-        verifier = Verifier(identity.mesh_id, identity.authority_public)
-        self._rulings = self.home.open_rulings()
-        self._revocations = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
-        # ``is_revoked`` caches the two dicts below, for one digest of the rulings and one version of the registry.
-        self._revoked_version = (0, 0)
-        self._revoked_at_ms: dict[str, int] = {}
-        self._certificates: dict[str, bytes] = {}
-        self._role_changes = self._rulings.role_changes()
-        self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
-        self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
-        self.access.former_roles_of = former_roles(verifier, lambda: self._role_changes)
-        self.access.revocation_of = self._why_revoked
-        self.sealer = Sealer(
-            lambda: self.home.identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
-        )
+        self._make_security()
         self.plane = self._make_data_plane(record.incarnation)
         self.rpc = NodeRpc(self.plane, self.registry)
         self.auditor = Auditor(
@@ -202,6 +192,39 @@ class Node:
             self._environment.incident_counts,
             is_client=self.config.client,
         )
+        self._make_discovery(record)
+
+    def _make_security(self) -> None:
+        """Create access control and end-to-end encryption.
+
+        Both depend on the *rulings*: the certificate authority's signed decisions, such as revocations and new roles.
+        """
+        identity = self.home.identity
+        # The first verifier checks only the certificates themselves. The second also consults the rulings.
+        verifier = Verifier(identity.mesh_id, identity.authority_public)
+        self._rulings = self.home.open_rulings()
+        self._revocation_verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
+
+        # ``is_revoked`` caches the two dicts below, for one digest of the rulings and one version of the registry.
+        self._revoked_version = (0, 0)
+        self._revoked_at_ms: dict[str, int] = {}
+        self._certificates: dict[str, bytes] = {}
+
+        self._role_changes = self._rulings.role_changes()
+        self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
+        self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
+        self.access.former_roles_of = former_roles(verifier, lambda: self._role_changes)
+        self.access.revocation_of = self._why_certificate_is_revoked
+        self.sealer = Sealer(
+            lambda: self.home.identity,
+            verifier,
+            self.registry.certificate_of,
+            self._wall_ms,
+            self._why_node_is_excluded,
+        )
+
+    def _make_discovery(self, record: NodeRecord) -> None:
+        """Create the parts that announce this node, and that find the others."""
         self.own_record = OwnRecord(
             record,
             config=self.config,
@@ -246,7 +269,7 @@ class Node:
         plane = self.plane
         registry = self.registry
         self.propagation = PropagationCheck(
-            plane, registry, self.home, self.control, self.rpc, self.problems, self._revocation_of
+            plane, registry, self.home, self.control, self.rpc, self.problems, self._why_node_is_excluded
         )
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
@@ -462,12 +485,15 @@ class Node:
 
     async def start(self, addresses: Sequence[str]) -> None:
         """Start all components, and begin to discover other nodes."""
+        # The policy must be in force before the node accepts anything.
         await self.policy.start(self._environment.policy())
         self.peer_finder.join_addresses = addresses
         self.own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
         self._environment.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()
+
+        # Start messaging, and then the shared state that builds on it.
         self.agent_manager.groups.start()
         if self.config.client:
             self.agent_manager.groups.act_as_client()
@@ -480,6 +506,8 @@ class Node:
         self._files.start()
         if self.config.node_id is None and not self.config.client:
             self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.home.idle_journals, self._incidents))
+
+        # Only now look for other nodes, and let the programs of this machine find this one.
         await self.peer_finder.start(self.pairing.heard)
         self.own_record.write_address_file()
         self._start_background_tasks()
@@ -560,6 +588,7 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
 
+        # A leaving node may *linger*: wait for unreachable subscribers, to deliver its last events. Two kinds do not.
         # After SIGTERM, a supervisor could kill the process before an outage ends.
         may_be_killed = self.is_supervised or is_terminating()
         # The handlers have stopped, so a worker that lingered would lose work that other workers could do.
@@ -704,17 +733,19 @@ class Node:
     def _wall_ms(self) -> int:
         return self._environment.transports.wall_ns() // 1_000_000
 
-    def _revocation_of(self, node_id: str) -> str:
-        """Return why a node in the registry was revoked, or "" if it was not. Raises ``KeystoreError``."""
+    # -- revocations ---------------------------------------------------------------------------------------------------
+
+    def _why_node_is_excluded(self, node_id: str) -> str:
+        """Return why a listed node's machine was revoked or forgotten, or else "". Raises ``KeystoreError``."""
         certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
-        return self._revocations.revocation_of(certificate) if certificate else ""
+        return self._revocation_verifier.revocation_of(certificate) if certificate else ""
 
-    def _why_revoked(self, certificate: bytes) -> str:
+    def _why_certificate_is_revoked(self, certificate: bytes) -> str:
         """Return why a certificate was revoked, or "" if it was not. Forgetting a machine is no revocation."""
         with suppress(KeystoreError):  # The control plane reports damaged files.
             self._rulings.refresh()
-        return "" if self._rulings.is_forgotten(certificate) else self._revocations.revocation_of(certificate)
+        return "" if self._rulings.is_forgotten(certificate) else self._revocation_verifier.revocation_of(certificate)
 
     def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
         """Return whether data that a node stored at ``at_ms`` comes from a revoked machine.
@@ -727,17 +758,26 @@ class Node:
             self._rulings.refresh()
         version = self._rulings.digest, self.registry.table.version
         if version != self._revoked_version:
-            self._revoked_at_ms = {ruling.name: ruling.at_ms for ruling in revocations(self._rulings)}
-            with suppress(KeystoreError):
-                self._certificates = self._rulings.members() if self._revoked_at_ms else {}
+            self._cache_revocations()
             self._revoked_version = version
+
         machine, _, _ = node_id.partition("/")
         if machine not in self._revoked_at_ms:
             return False
         certificate = self.registry.certificate_of(node_id) or self._certificates.get(machine)
+        revoked_at_ms = self._revoked_at_ms[machine]
+        if at_ms <= revoked_at_ms:
+            return True
         if certificate is None:
-            return min(incarnation, at_ms) <= self._revoked_at_ms[machine]
-        return at_ms <= self._revoked_at_ms[machine] or bool(self._revocations.revocation_of(certificate))
+            # An incarnation is the time at which the process started.
+            return incarnation <= revoked_at_ms
+        return bool(self._revocation_verifier.revocation_of(certificate))
+
+    def _cache_revocations(self) -> None:
+        """Read when each machine was revoked, and the last known certificate for each machine's name."""
+        self._revoked_at_ms = {ruling.name: ruling.at_ms for ruling in revocations(self._rulings)}
+        with suppress(KeystoreError):
+            self._certificates = self._rulings.members() if self._revoked_at_ms else {}
 
     # -- events that concern several parts -----------------------------------------------------------------------------
 

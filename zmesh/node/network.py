@@ -476,13 +476,13 @@ class AgentNetwork(RemoteFactory, Messenger):
         agent that failed. Raises ``JournalError``, ``UnknownAgent``, or ``UsageError`` if ``to`` gets a sealed message.
         """
         replayed = await self._node_on_loop.durable.replay(letters, to)
-        self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
+        self._node_on_loop.auditor.record_own_action(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
         return replayed
 
     async def purge_dead_letters(self, letters: Iterable[int] | None = None) -> int:
         """Delete dead letters by their numbers, or all for None, and return how many. Raises ``JournalError``."""
         purged = await self._node_on_loop.durable.purge(letters)
-        self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_PURGED, purged)
+        self._node_on_loop.auditor.record_own_action(AuditEvent.DEAD_LETTERS_PURGED, purged)
         return purged
 
     # -- maintenance ---------------------------------------------------------------------------------------------------
@@ -512,7 +512,9 @@ class AgentNetwork(RemoteFactory, Messenger):
             node = await self._synced_node()
             return await node.drainer.ask(node_id, timeout_s, is_on=True)
         unfinished = await self._node_on_loop.drainer.drain(timeout_s)
-        self._node_on_loop.auditor.acted(AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done")
+        self._node_on_loop.auditor.record_own_action(
+            AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done"
+        )
         return unfinished
 
     async def end_maintenance(self, node_id: str, timeout_s: float = 5.0) -> None:

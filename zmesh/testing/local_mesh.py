@@ -11,7 +11,7 @@ from typing import Any
 from zmesh.base.config import NetworkConfig
 from zmesh.base.public import exported_from
 from zmesh.client.blocking import BlockingClient
-from zmesh.client.node_thread import CLOSE_S, NodeThread, leave, run_in
+from zmesh.client.node_thread import CLOSE_TIMEOUT_S, NodeThread, leave, run_in
 from zmesh.errors import UsageError
 from zmesh.node.clients.server import accepting_clients
 from zmesh.node.function_types import Middleware
@@ -39,7 +39,7 @@ class LocalMesh(BlockingClient):
         self._worker = NodeThread(AgentNetwork(config))
         with ExitStack() as stack:
             self._worker.start()
-            stack.callback(leave, [self._worker], CLOSE_S)
+            stack.callback(leave, [self._worker], CLOSE_TIMEOUT_S)
             stack.enter_context(self._entered(accepting_clients))
             self._cleanup = stack.pop_all()
 
@@ -92,4 +92,4 @@ class LocalMesh(BlockingClient):
             yield
         finally:
             released.set_result(None)
-            holding.result(CLOSE_S)
+            holding.result(CLOSE_TIMEOUT_S)

@@ -17,9 +17,9 @@ from tests.transport.ends import StoppedClock, until
 from zmesh import InvitationError, NetworkConfig
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.node import real_environment as planes
+from zmesh.node import real_home as planes
 from zmesh.node.control.handshake.enrolment import SPARE_AFTER_S, enrol
-from zmesh.node.real_environment import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
+from zmesh.node.real_home import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
 from zmesh.security import IdentityLock, Keystore, NodeKeys, parse_join_string
 from zmesh.security.crypto.keys import FileLock
 from zmesh.security.node_identities import GUARD

@@ -14,7 +14,7 @@ VISITORS = {"first", "second", "third"}
 BOUNDED = {
     *("RulingExchange.digests", "Rulings._members", "SelfState.seeds"),  # by a fixed limit
     "GroupRequests._disconnected_at",  # pruned when the next node is lost
-    "MeshInventory._to_ask",  # a late notice stays until the next exchange
+    "MeshInventory._issuers_to_fetch",  # a late notice stays until the next exchange
     "ReplicaHost._storage_by_node",  # mirrors the home directory
 }
 

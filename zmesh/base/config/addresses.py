@@ -21,29 +21,34 @@ from zmesh.errors import ConfigurationError
 # A node listens on four consecutive ports: for handshakes, the control plane, data and publishing.
 DEFAULT_PORT = 7650
 PORTS_PER_NODE = 4
+LAST_PORT = 65_535  # TCP has no higher port.
 # A node's first port can be at most this, so that its other ports exist too.
-MAX_PORT = 65_535 - (PORTS_PER_NODE - 1)
-MAX_NAME_LENGTH = 253
+MAX_FIRST_PORT = LAST_PORT - (PORTS_PER_NODE - 1)
+MAX_NAME_LENGTH = 253  # DNS allows no longer host name.
 
 _SCHEME = "tcp://"
 # The host is an IPv6 address in brackets, an IPv6 address with an interface, or anything without a colon.
 _HOST_AND_PORT = re.compile(r"(?P<host>\[[^\[\]/\s]+\]|[\da-fA-F:.]+%[^\[\]:/\s]+|[^\[\]:/\s]+)(?::(?P<port>\d{1,5}))?")
 _NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
-LAST_PORT = 65_535
 _WILDCARD_HOSTS = ("*", "0.0.0.0", "::")
+
+# Each discovery service has a pattern for its URLs, a default port, and examples for error messages.
 _QUERY = r"/?(?:\?(?P<query>.*))?"
 # These query parameters configure TLS in an etcd or Consul URL. The names match the options of curl and etcdctl.
 _TLS_OPTIONS = ("cacert", "cert", "key")
+
 _ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/?]+)" + _QUERY)
 _ETCD_PORT = 2379
+_ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://USER:PASSWORD@HOST"
+
 _CONSUL = re.compile(r"(?P<scheme>consuls?)://(?:(?P<token>[^:@/]+)@)?(?P<host>[^@/,?]+)" + _QUERY)
 _CONSUL_PORT = 8500
 _CONSUL_FORM = "consul://10.0.0.5:8500, consuls:// for TLS, or consul://TOKEN@HOST"
+
 _DNS = re.compile(r"dns://(?:(?P<server>[^@/,]+)/)?(?P<name>[^@/,:]+)(?::(?P<port>\d{1,5}))?/?")
 _DNS_PORT = 53
 _DNS_FORM = "dns://mesh.example.com, or dns://10.0.0.2:53/mesh.example.com to query a specific server"
-_ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://USER:PASSWORD@HOST"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +94,12 @@ class DnsAddress:
     server: tuple[str, int] | None = None  # None selects the system's DNS server.
 
 
+DiscoveryAddress = ConsulAddress | EtcdAddress | DnsAddress
+
+
+# -- nodes -------------------------------------------------------------------------------------------------------------
+
+
 def parse_address(address: str) -> tuple[str, int]:
     """Parse a listening address into ``(host, port)``. Raises ``ConfigurationError``.
 
@@ -111,6 +122,21 @@ def parse_listen(address: str | None) -> tuple[str, int | None]:
     return host, _parse_port(port, address)
 
 
+def parse_peer_address(address: str) -> tuple[str, int]:
+    """Parse the address of another node into ``(host, port)``. Raises ``ConfigurationError``."""
+    host, port = parse_address(address)
+    if host in _WILDCARD_HOSTS or port == 0:
+        raise ConfigurationError(
+            f"address {address!r} can be listened on, but not connected to: use an address such as {_EXAMPLES}"
+        )
+    return host, port
+
+
+def endpoint_of(host: str, port: int) -> str:
+    """The ZeroMQ endpoint, with brackets around an IPv6 host."""
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
 def _split(address: str) -> tuple[str, str | None]:
     """Split a node's address into its validated host and the text of its port, if it has one."""
     if not isinstance(address, str):
@@ -120,24 +146,96 @@ def _split(address: str) -> tuple[str, str | None]:
         raise ConfigurationError(f"address {address!r}: only tcp:// is supported, as in {_EXAMPLES}")
     match = _HOST_AND_PORT.fullmatch(location.removesuffix("/"))
     if match is None:
-        raise ConfigurationError(f"address {address!r} is not {_suggested_form(location)}")
+        raise _invalid_address(address, location)
     host, port = match.groups()
     if not scheme and port is None and not _looks_like_host(host):
-        raise ConfigurationError(f"address {address!r} is not {_suggested_form(host)}")
+        raise _invalid_address(address, host)
     if "%" in host and not host.startswith("["):
         host = f"[{host}]"
     _check_host(host, f"address {address!r}")
     return host.strip("[]"), port
 
 
-def parse_peer_address(address: str) -> tuple[str, int]:
-    """Parse the address of another node into ``(host, port)``. Raises ``ConfigurationError``."""
-    host, port = parse_address(address)
-    if host in _WILDCARD_HOSTS or port == 0:
-        raise ConfigurationError(
-            f"address {address!r} can be listened on, but not connected to: use an address such as {_EXAMPLES}"
+def _looks_like_host(host: str) -> bool:
+    """Whether ``host`` is clearly a host name or an IP address, rather than an arbitrary word."""
+    return host in ("*", "localhost") or host.startswith("[") or "%" in host or "." in host.rstrip(".")
+
+
+def _invalid_address(address: str, host: str) -> ConfigurationError:
+    """Create the error for a malformed address of a node, with a guess at what the user meant by ``host``."""
+    if _is_ipv6(host):
+        # In "fd00::2:7650", the last part may belong to the address or be a port, so suggest both readings.
+        shorter, _, port = host.rpartition(":")
+        or_with_port = f", or tcp://[{shorter}]:{port}" if port.isdigit() and _is_ipv6(shorter) else ""
+        return ConfigurationError(
+            f"address {address!r} is not valid: an IPv6 address needs brackets, as in "
+            f"tcp://[{host}]:{DEFAULT_PORT}{or_with_port}"
         )
-    return host, port
+    is_number = host.isascii() and host.isdigit()
+    if not is_number and _NAME.fullmatch(host):
+        return ConfigurationError(
+            f"address {address!r} is not tcp://HOST:PORT: write {_SCHEME}{host}:{DEFAULT_PORT} if {host} is a host name"
+        )
+    return ConfigurationError(f"address {address!r} is not tcp://HOST:PORT, as in {_EXAMPLES}")
+
+
+# -- advertised addresses ----------------------------------------------------------------------------------------------
+
+
+def parse_advertised(text: str) -> tuple[str, int | None]:
+    """Parse an ``advertise`` address into ``(host, port)``. Raises ``ConfigurationError``.
+
+    ``port`` is the external port that is forwarded to the node's first port, or None if the address has no port. An
+    IPv6 host is returned without brackets.
+    """
+    host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
+    port = None
+    # Unlike in other addresses, an IPv6 host without a port needs no brackets here: "fd00::2", "fe80::1%eth0".
+    _, _, interface = host.partition("%")
+    is_ipv6_without_port = _is_ipv6(host) and ":" not in interface
+    if not is_ipv6_without_port:
+        match = _HOST_AND_PORT.fullmatch(host)
+        if match is None:
+            raise _invalid_advertised(text, host)
+        host = match["host"]
+        if match["port"] is not None:
+            port = _parse_port(match["port"], text)
+        if not _is_ipv6(host):
+            _check_host(host, f"address {text!r}")
+    if host.strip("[]") in _WILDCARD_HOSTS or port == 0:
+        raise ConfigurationError(f"address {text!r} is not an address that other nodes can connect to")
+    return host.strip("[]"), port
+
+
+def normalize_advertised(text: str) -> str:
+    """Validate an ``advertise`` address, and return it as HOST or HOST:PORT."""
+    host, port = parse_advertised(text)
+    if port is None:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _invalid_advertised(address: str, location: str) -> ConfigurationError:
+    """Create the error for a malformed ``advertise`` address. ``location`` is that address without its scheme."""
+    host, _, port = location.rpartition(":")
+    if _is_ipv6(host) and port.isdigit():
+        return ConfigurationError(
+            f"address {address!r} is not valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
+        )
+    port_range = re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", location)
+    if port_range:
+        host, port = port_range.groups()
+        return ConfigurationError(
+            f"address {address!r} is not HOST:PORT: give only the first external port, as in {host}:{port}; the node "
+            "uses the ports that follow it too"
+        )
+    return ConfigurationError(
+        f"address {address!r} is not HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or "
+        "[2001:db8::5]:17650"
+    )
+
+
+# -- gateways ----------------------------------------------------------------------------------------------------------
 
 
 def parse_http_address(address: str) -> tuple[str, int, bool]:
@@ -167,6 +265,27 @@ def parse_zmq_address(address: str) -> tuple[str, int]:
     return host, port
 
 
+# -- discovery services ------------------------------------------------------------------------------------------------
+
+
+def parse_discovery_address(address: str) -> DiscoveryAddress:
+    """Parse the address of a discovery service. Raises ``ConfigurationError``.
+
+    The address may contain a password, so error messages do not quote it.
+    """
+    scheme = address.partition("://")[0]
+    if scheme in ("etcd", "etcds"):
+        return parse_etcd_address(address)
+    if scheme in ("consul", "consuls"):
+        return _parse_consul_address(address)
+    if scheme == "dns":
+        return _parse_dns_address(address)
+    raise ConfigurationError(
+        "a discovery address must be consul://HOST:8500, etcd://HOST:2379 or dns://NAME; pass the address of a node "
+        "to --bootstrap instead"
+    )
+
+
 def parse_etcd_address(address: str) -> EtcdAddress:
     """Parse ``etcd://HOST:PORT,HOST:PORT``. Raises ``ConfigurationError``.
 
@@ -181,6 +300,33 @@ def parse_etcd_address(address: str) -> EtcdAddress:
     ]
     endpoints = tuple(f"{scheme}://{host}:{port}" for host, port in members)
     return EtcdAddress(endpoints, unquote(match["user"] or ""), unquote(match["password"] or ""), _tls_files(match))
+
+
+def _parse_consul_address(address: str) -> ConsulAddress:
+    match = _CONSUL.fullmatch(address)
+    if match is None:
+        raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
+    host, port = _parse_server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
+    scheme = "https" if match["scheme"] == "consuls" else "http"
+    return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""), _tls_files(match))
+
+
+def _parse_dns_address(address: str) -> DnsAddress:
+    match = _DNS.fullmatch(address)
+    if match is None or _is_ipv4(match["name"]) or not _NAME.fullmatch(match["name"]):
+        raise ConfigurationError(
+            f"a DNS discovery address must have the form {_DNS_FORM}; add :PORT if the nodes do not use the default "
+            "port"
+        )
+    if match["server"] is None:
+        return DnsAddress(match["name"], _parse_port(match["port"], address))
+    host, port = _parse_server(match["server"], _DNS_PORT, "a DNS server", _DNS_FORM)
+    return DnsAddress(match["name"], _parse_port(match["port"], address), (host.strip("[]"), port))
+
+
+def without_secrets(address: str) -> str:
+    """Return the address without its credentials, for use in messages and logs."""
+    return re.sub("://[^@/]*@", "://", address)
 
 
 def _tls_files(address: re.Match[str]) -> TlsFiles:
@@ -213,104 +359,7 @@ def _parse_server(text: str, default_port: int, what: str, form: str) -> tuple[s
     raise ConfigurationError(f"{what} must be HOST or HOST:PORT, as in {form}")
 
 
-DiscoveryAddress = ConsulAddress | EtcdAddress | DnsAddress
-
-
-def parse_discovery_address(address: str) -> DiscoveryAddress:
-    """Parse the address of a discovery service. Raises ``ConfigurationError``.
-
-    The address may contain a password, so error messages do not quote it.
-    """
-    scheme = address.partition("://")[0]
-    if scheme in ("etcd", "etcds"):
-        return parse_etcd_address(address)
-    if scheme in ("consul", "consuls"):
-        return _parse_consul_address(address)
-    if scheme == "dns":
-        return _parse_dns_address(address)
-    raise ConfigurationError(
-        "a discovery address must be consul://HOST:8500, etcd://HOST:2379 or dns://NAME; pass the address of a node "
-        "to --bootstrap instead"
-    )
-
-
-def _parse_consul_address(address: str) -> ConsulAddress:
-    match = _CONSUL.fullmatch(address)
-    if match is None:
-        raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
-    host, port = _parse_server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
-    scheme = "https" if match["scheme"] == "consuls" else "http"
-    return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""), _tls_files(match))
-
-
-def _parse_dns_address(address: str) -> DnsAddress:
-    match = _DNS.fullmatch(address)
-    if match is None or _is_ipv4(match["name"]) or not _NAME.fullmatch(match["name"]):
-        raise ConfigurationError(
-            f"a DNS discovery address must have the form {_DNS_FORM}; add :PORT if the nodes do not use the default "
-            "port"
-        )
-    if match["server"] is None:
-        return DnsAddress(match["name"], _parse_port(match["port"], address))
-    host, port = _parse_server(match["server"], _DNS_PORT, "a DNS server", _DNS_FORM)
-    return DnsAddress(match["name"], _parse_port(match["port"], address), (host.strip("[]"), port))
-
-
-def without_secrets(address: str) -> str:
-    """Return the address without its credentials, for use in messages and logs."""
-    return re.sub("://[^@/]*@", "://", address)
-
-
-def parse_advertised(text: str) -> tuple[str, int | None]:
-    """Parse an ``advertise`` address into ``(host, port)``. Raises ``ConfigurationError``.
-
-    ``port`` is the external port that is forwarded to the node's first port, or None if the address has no port. An
-    IPv6 host is returned without brackets.
-    """
-    host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
-    port = None
-    _, _, interface = host.partition("%")
-    is_ipv6_without_port = _is_ipv6(host) and ":" not in interface
-    if not is_ipv6_without_port:
-        match = _HOST_AND_PORT.fullmatch(host)
-        if match is None:
-            raise ConfigurationError(f"address {text!r} is not {_advertised_form(host)}")
-        host = match["host"]
-        if match["port"] is not None:
-            port = _parse_port(match["port"], text)
-        if not _is_ipv6(host):
-            _check_host(host, f"address {text!r}")
-    if host.strip("[]") in _WILDCARD_HOSTS or port == 0:
-        raise ConfigurationError(f"address {text!r} is not an address that other nodes can connect to")
-    return host.strip("[]"), port
-
-
-def _advertised_form(text: str) -> str:
-    """Suggest a valid form for an advertised address. The result follows the words "is not" in an error message."""
-    host, _, port = text.rpartition(":")
-    if _is_ipv6(host) and port.isdigit():
-        return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
-    port_range = re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text)
-    if port_range:
-        host, port = port_range.groups()
-        return (
-            f"HOST:PORT: give only the first external port, as in {host}:{port}; the node uses the ports that "
-            "follow it too"
-        )
-    return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"
-
-
-def endpoint_of(host: str, port: int) -> str:
-    """The ZeroMQ endpoint, with brackets around an IPv6 host."""
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-
-
-def normalize_advertised(text: str) -> str:
-    """Validate an ``advertise`` address, and return it as HOST or HOST:PORT."""
-    host, port = parse_advertised(text)
-    if port is None:
-        return host
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+# -- hosts and ports ---------------------------------------------------------------------------------------------------
 
 
 def _check_host(host: str, what: str) -> None:
@@ -326,30 +375,12 @@ def _check_host(host: str, what: str) -> None:
 
 def _parse_port(text: str | None, address: str) -> int:
     port = int(text) if text is not None else DEFAULT_PORT
-    if port > MAX_PORT:
+    if port > MAX_FIRST_PORT:
         raise ConfigurationError(
-            f"address {address!r}: the port must be at most {MAX_PORT}, because a node uses {PORTS_PER_NODE} "
+            f"address {address!r}: the port must be at most {MAX_FIRST_PORT}, because a node uses {PORTS_PER_NODE} "
             "consecutive ports"
         )
     return port
-
-
-def _looks_like_host(host: str) -> bool:
-    """Whether ``host`` is clearly a host name or an IP address, rather than an arbitrary word."""
-    return host in ("*", "localhost") or host.startswith("[") or "%" in host or "." in host.rstrip(".")
-
-
-def _suggested_form(host: str) -> str:
-    """Suggest a valid form for an address. The result follows the words "is not" in an error message."""
-    if _is_ipv6(host):
-        shorter, _, port = host.rpartition(":")
-        or_with_port = f", or tcp://[{shorter}]:{port}" if port.isdigit() and _is_ipv6(shorter) else ""
-        return f"valid: an IPv6 address needs brackets, as in tcp://[{host}]:{DEFAULT_PORT}{or_with_port}"
-    if host.isascii() and host.isdigit():
-        return f"tcp://HOST:PORT, as in {_EXAMPLES}"
-    if _NAME.fullmatch(host):
-        return f"tcp://HOST:PORT: write {_SCHEME}{host}:{DEFAULT_PORT} if {host} is a host name"
-    return f"tcp://HOST:PORT, as in {_EXAMPLES}"
 
 
 def _is_ipv6(host: str) -> bool:

@@ -33,11 +33,12 @@ logger = logging.getLogger("zmesh.clients")
 LATE_S: Final = 5.0
 # If a release does not reach the node, the lock's request is cancelled within this time.
 CHECK_S: Final = 0.25
-# If its node stops, the client asks the next node to renew the lease, with this multiple of the remaining lease as the
-# timeout. A client starts its own node after half of a timeout. So a restarting node gets three quarters of the
-# remaining lease, and the client's own node can save the lock in the last quarter.
-RESUME_TIMEOUT: Final = 1.5
-# The locks that this process has lost. Their leases may not have expired yet.
+# If its node stops, the client asks the next node to renew the lease. That request's timeout is the remaining lease
+# times this factor. A client waits half of a timeout for its node to restart, and then starts a node of its own. With
+# 8 s of the lease left, for example, the timeout is 12 s: the client waits 6 s, and has 2 s to renew the lease itself.
+RESUME_TIMEOUT_FACTOR: Final = 1.5
+NOT_RENEWED: Final = "no node could renew its lease in time"
+# This process has lost the locks with these fences. It refuses writes with them, even before their leases expire.
 lost_fences: Final[set[Fence]] = set()
 
 
@@ -55,15 +56,17 @@ class AttachedLocks:
         return AttachedLock(self._sender, settings)
 
 
-NOT_RENEWED: Final = "no node could renew its lease in time"
-
-
 class AttachedLock:
     """A client's ``LockBackend``.
 
-    The node renews the lease, and reports each new expiry time by the clock that both processes share. A background
-    thread or task (``_follow``) reads those reports. The holder therefore stops relying on the lock in time, even if
-    the node is frozen. If the node stops, ``_follow`` asks the next node to renew the same lease.
+    The node renews the lease, and reports each new expiry time by a clock that both processes share. A background
+    thread or task, the *tracker*, reads those reports. An acquired lock is in one of three states:
+
+    - Held: the reports arrive in time.
+    - Resuming: the node has stopped, and the tracker has asked the next node to renew the same lease. The lock stays
+      held until the last reported time.
+    - Lost: that time has passed, or a renewal was refused. So the holder stops relying on the lock in time, even if the
+      node is frozen.
     """
 
     def __init__(self, sender: RequestSender, settings: LockSettings) -> None:
@@ -72,12 +75,15 @@ class AttachedLock:
         self.fencing_token = 0
         self._sender = sender
         self._settings = settings
+        # The prefix of the lock's keys has the form "KIND/NAME/".
         self._name = settings.prefix.split("/")[1]
         # If the lock was lost because its renewal was refused, this is the reason.
         self._denial = ""
+        # This local lock is held from ``acquire`` to ``release``, so that the object cannot be entered twice.
         self._in_use = threading.Lock()
         self._lease: _Lease | None = None
-        self._wait_for_stream: Callable[[], Awaitable[object]] | None = None
+        # This function waits until the tracker has ended, for ``CHECK_S`` at most.
+        self._wait_for_tracker: Callable[[], Awaitable[object]] | None = None
 
     @property
     def held_until(self) -> float:
@@ -86,7 +92,8 @@ class AttachedLock:
         if lease is None:
             return 0.0
         if lease.is_resuming and self.clock() >= lease.ends_at:
-            lease.is_lost = True  # ``_follow`` cannot notice this while it waits for a node.
+            lease.is_lost = True  # ``_track_lease`` cannot notice this while it waits for a node.
+        # A forked child inherits this object, but not the lock.
         if lease.is_lost or lease.pid != os.getpid():
             return 0.0
         return lease.ends_at
@@ -99,8 +106,10 @@ class AttachedLock:
         return self._denial
 
     async def lost(self) -> None:
-        while self._wait_for_stream is not None and not self.is_lost:
-            await self._wait_for_stream()
+        while self._wait_for_tracker is not None and not self.is_lost:
+            await self._wait_for_tracker()
+
+    # -- acquiring -----------------------------------------------------------------------------------------------------
 
     async def acquire(self) -> None:
         if not self._in_use.acquire(blocking=False):
@@ -109,8 +118,8 @@ class AttachedLock:
         request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s, pid=os.getpid())
         stream = None
         try:
-            # While the node waits for the lock, it reports its key in the lock's queue as progress. If the request is
-            # sent again, the next node deletes that key.
+            # A node that has to wait adds a key to the lock's queue, and names that key in a progress report. Store
+            # it in the request: if the node dies and the request is sent again, the next node deletes the stale key.
             stream = self._sender.open(request, lambda queued: request.arguments.update(replaces=queued.text))
             fence, ends_at = await self._wait_for_grant(stream)
             lost_fences.discard(fence)
@@ -118,8 +127,12 @@ class AttachedLock:
             self.fence = fence
             self.fencing_token = fence.revision
             self._lease = _Lease(fence, ends_at, os.getpid())
-            start = _start_thread if isinstance(self._sender, BlockingSender) else _start_task
-            self._wait_for_stream = start(self._follow(stream, self._lease))
+
+            tracker = self._track_lease(stream, self._lease)
+            if isinstance(self._sender, BlockingSender):
+                self._wait_for_tracker = _start_thread(tracker)
+            else:
+                self._wait_for_tracker = _start_task(tracker)
         except BaseException:
             self._lease = None
             self._in_use.release()
@@ -128,6 +141,7 @@ class AttachedLock:
             raise
 
     async def _wait_for_grant(self, stream: ReplyStream) -> tuple[Fence, float]:
+        """Wait until the node has the lock. Returns the fence, and the time at which the lease ends."""
         timeout_s = self._settings.timeout_s
         wait_s = None
         if timeout_s is not None:
@@ -141,19 +155,25 @@ class AttachedLock:
             raise LockLost(f"the lock {self._name!r} was lost while it was being acquired: try again")
         return decode(item, type=tuple[Fence, float])
 
-    async def _follow(self, stream: ReplyStream, lease: _Lease) -> None:
+    # -- the tracker ---------------------------------------------------------------------------------------------------
+
+    async def _track_lease(self, stream: ReplyStream, lease: _Lease) -> None:
         """Read the renewals until the lock is released or lost."""
         try:
             try:
                 while True:
                     can_resume = await self._read_renewals(stream, lease)
-                    if not can_resume or self._lease is not lease:
+                    is_released = self._lease is not lease
+                    if not can_resume or is_released:
                         break
+                    # The node has stopped, but the lease is still valid. Continue with the next node.
                     lease.is_resuming = True
                     await stream.aclose()
                     stream = self._resume(lease)
             except NetworkError as error:
                 self._denial = str(error) if isinstance(error, Refused) else ""
+
+            # No further renewal will come. Unless the holder has released the lock, it is lost.
             if self._lease is lease:
                 lost_fences.add(lease.fence)
                 logger.warning("the lock %r is lost: %s", self._name, self._denial or NOT_RENEWED)
@@ -162,7 +182,11 @@ class AttachedLock:
             await stream.aclose()
 
     async def _read_renewals(self, stream: ReplyStream, lease: _Lease) -> bool:
-        """Extend the lease with each report. Returns True if the reports end while the lease is still valid."""
+        """Extend the lease with each report of one node.
+
+        Returns True if the stream ends while the lease is valid, so that another node can take over. Returns False if
+        the lease is over.
+        """
         while not lease.is_lost:
             # A renewal that has already arrived counts, even if this process was too busy to read it.
             has_expired = self.clock() >= lease.ends_at
@@ -190,8 +214,10 @@ class AttachedLock:
         fails or yields another fence, and the lock then counts as lost.
         """
         request = state_request(Op.LOCK_ACQUIRE, self._name, 0, ttl_s=self._settings.ttl_s, fence=lease.fence)
-        request.options = Options(timeout_s=max(CHECK_S, RESUME_TIMEOUT * (lease.ends_at - self.clock())))
+        request.options = Options(timeout_s=max(CHECK_S, RESUME_TIMEOUT_FACTOR * (lease.ends_at - self.clock())))
         return self._sender.open(request)
+
+    # -- releasing -----------------------------------------------------------------------------------------------------
 
     async def release(self) -> bool:
         """Release the lock. Returns False if the lock had been lost, or may have expired, before the release."""

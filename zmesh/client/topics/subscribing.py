@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Final
 
-from zmesh.client.attachment import LOOK_INTERVAL_S
+from zmesh.client.attachment import PROBE_INTERVAL_S
 from zmesh.client.topics.publishing import Bursts
 from zmesh.node.clients.messages import Request
 from zmesh.topics.backend import BatchStream, EventBatch
@@ -58,12 +58,12 @@ class ReattachingStream:
                     raise
             else:
                 if batch is not None and batch.is_on_own_node:
-                    self._try_attach_at = self.clock() + LOOK_INTERVAL_S
+                    self._try_attach_at = self.clock() + PROBE_INTERVAL_S
                 return batch
 
     async def _move_if_possible(self) -> None:
         if not await self._try_attach(self._request):
-            self._try_attach_at = self.clock() + LOOK_INTERVAL_S
+            self._try_attach_at = self.clock() + PROBE_INTERVAL_S
             return
         previous = self._stream
         self._stream = self._open_stream(self._request)

@@ -4,6 +4,9 @@ The auditor receives every notice of the control plane (``Auditor.control_notice
 reports (``Auditor.incident``). Frequent events, such as refused requests, are only counted where they happen. A
 periodic *summary* turns each count into one entry, so the log adds no cost per message.
 
+Other nodes, the *witnesses*, regularly sign the end of the log. These *checkpoints* reveal a log that is later
+truncated or rewritten. A *ruling* is a signed decision of the mesh's certificate authority, such as a revocation.
+
 If the log turns out to be damaged, the node raises the *alarm*, which is the problem ``AUDIT_CHANGED``. The alarm lasts
 until an administrator signs a *reset*, which ends the damaged log and starts a new one.
 """
@@ -56,7 +59,7 @@ FIRST_CHECKPOINT_S: Final = 60.0
 # The minimum interval between checkpoints. Entries after the last one could be cut off unnoticed.
 CHECKPOINT_S: Final = 600.0
 # How often the whole log is verified. That takes seconds if the log is full.
-CHECK_S: Final = 3600.0
+VERIFY_INTERVAL_S: Final = 3600.0
 
 # Incidents that are refused connections, besides those whose kind begins with "refused_".
 _REFUSED_CONNECTIONS: Final = {
@@ -100,44 +103,46 @@ class Auditor:
         registry: Registry,
         home: NodeHome,
         rpc: NodeRpc,
-        counted: Callable[[], Mapping[str, int]],
+        control_plane_counts: Callable[[], Mapping[str, int]],
         *,
         is_client: bool,
     ) -> None:
-        """Create the auditor. ``counted`` returns how often each kind of incident has happened on the control plane.
+        """Create the auditor, which writes nothing on a client, since ``zmesh`` itself logs its commands.
 
-        A client writes nothing, since ``zmesh`` itself logs its commands.
+        ``control_plane_counts`` returns how often each kind of incident has happened on the control plane.
         """
         self._runtime = plane.runtime
         self._registry = registry
         self._home = home
-        self._control_plane_counts = counted
+        self._control_plane_counts = control_plane_counts
         files = home.audit if not is_client else None
         self._log = AuditLog(files, self._on_write_error) if files is not None else None
+
+        # A ruling gets an entry if it is newer than the known ruling about the same subject.
         self._rulings = home.open_rulings() if files is not None else None
         self._known_rulings: dict[bytes, Ruling] = {}
         self._is_reading_rulings = False
-        # How many incidents of each kind the entries cover.
+
+        # A summary logs the difference between the node's counters and these, which count what is logged already.
+        # Their keys are the kind of incident, the (node, what, observed) of a ``Refusal``, and (node, agent id).
         self._logged_incidents: Counter[str] = Counter()
-        # The result of ``counted`` at the last summary.
-        self._counts_at_last_summary: Mapping[str, int] = {}
-        # How many of the policy's refusals the entries cover, by the ``node``, ``what`` and ``observed`` of a
-        # ``Refusal``.
         self._logged_refusals: Counter[tuple[str, str, str]] = Counter()
         self._logged_impostors: Counter[tuple[str, int]] = Counter()
+        self._counts_at_last_summary: Mapping[str, int] = {}
         self.refusals = RefusalCounter()
-        self._summary_at = 0.0
-        # When the next checkpoint is due, or None if nothing was written since the last one.
-        self._checkpoint_at: float | None = None
-        self._checkpointed_at = -CHECKPOINT_S
-        self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
+        self._next_summary_at = 0.0
+
+        # No checkpoint is scheduled (None) until something has been written since the last one.
+        self._next_checkpoint_at: float | None = None
+        self._last_checkpoint_at = -CHECKPOINT_S
         self._last_entry_at = 0.0
-        # When the whole log is verified next.
-        self._verify_at = self._runtime.clock() + FIRST_CHECKPOINT_S
-        # The id of the log, while it is reported as corrupt.
-        self._damaged_log: str | None = None
-        # The time of the first entry that no other node has countersigned.
+        # The oldest entry that no witness has countersigned was written at this time.
         self._unsigned_since: float | None = None
+        self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
+
+        self._next_verification_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+        # During an alarm, this holds the id of the damaged log.
+        self._damaged_log: str | None = None
 
     def start(self) -> None:
         """Start to write the log."""
@@ -163,20 +168,24 @@ class Auditor:
         if self._log is None:
             return
         # Entries about the log itself need no checkpoint. Otherwise each checkpoint would cause the next one.
-        needs_checkpoint = not event.startswith("log.")
-        if needs_checkpoint and self._checkpoint_at is None:
-            self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
-        if needs_checkpoint:
-            self._last_entry_at = self._runtime.clock()
-            if self._unsigned_since is None:
-                self._unsigned_since = self._last_entry_at
+        if not event.startswith("log."):
+            self._schedule_checkpoint()
         more.setdefault("key", self._registry.table.fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.record(
             AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
         )
 
-    def acted(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
+    def _schedule_checkpoint(self) -> None:
+        """Note that the log has a new entry, which witnesses have yet to countersign."""
+        if self._next_checkpoint_at is None:
+            allowed_at = self._last_checkpoint_at + CHECKPOINT_S
+            self._next_checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, allowed_at)
+        self._last_entry_at = self._runtime.clock()
+        if self._unsigned_since is None:
+            self._unsigned_since = self._last_entry_at
+
+    def record_own_action(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
         """Write an entry for an action that this node's own program has performed on the node."""
         if count:
             self.record(event, self._runtime.node_id, count=count, outcome=outcome, rule="the node's own program")
@@ -198,12 +207,14 @@ class Auditor:
     def _record_policy(self, notice: PolicyNotice) -> None:
         order = notice.order
         enforced, observed = texts_of(order)
-        parts = []
-        if enforced:
-            parts.append(f"is in force; {_digest_of(enforced)}")
-        if observed:
-            parts.append(f"is observed; {_digest_of(observed)}")
-        detail = "; in addition, another ".join(parts) or f"allows everything; {_digest_of(b'')}"
+        if enforced and observed:
+            detail = f"is in force; {_digest_of(enforced)}; in addition, another is observed; {_digest_of(observed)}"
+        elif enforced:
+            detail = f"is in force; {_digest_of(enforced)}"
+        elif observed:
+            detail = f"is observed; {_digest_of(observed)}"
+        else:
+            detail = f"allows everything; {_digest_of(b'')}"
 
         who = notice.delegate or order.by
         key = f"the delegated CA key of {who}" if notice.delegate else "the root CA key"
@@ -263,10 +274,10 @@ class Auditor:
 
     def _tick(self, now: float) -> float:
         """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again."""
-        if now < self._summary_at:
-            return self._summary_at
+        if now < self._next_summary_at:
+            return self._next_summary_at
         idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
-        self._summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
+        self._next_summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
         self.summarize()
         self._summarize_frontend_refusals()
         # On a busy machine, reading the rulings can take longer than the interval.
@@ -275,12 +286,12 @@ class Auditor:
             self._runtime.tasks.spawn(self._record_new_rulings())
             if self._has_alarm:
                 self._runtime.tasks.spawn(self._end_alarm_if_reset())
-        if now >= self._verify_at:
-            self._verify_at = now + CHECK_S
+        if now >= self._next_verification_at:
+            self._next_verification_at = now + VERIFY_INTERVAL_S
             self._runtime.tasks.spawn(self._check_for_damage())
-        if self._checkpoint_at is not None and now >= self._checkpoint_at:
-            self._checkpoint_at = None
-            self._checkpointed_at = now
+        if self._next_checkpoint_at is not None and now >= self._next_checkpoint_at:
+            self._next_checkpoint_at = None
+            self._last_checkpoint_at = now
             self._runtime.tasks.spawn(self._have_countersigned())
         return idle_at
 
@@ -291,7 +302,8 @@ class Auditor:
 
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""
-        # Use the counts of the last summary, since the notice of an incident that was just counted may not be here yet.
+        # The control thread counts an incident before its notice arrives here and gets an entry. Work with the counts
+        # of the previous summary, whose notices have arrived by now, so that nothing is logged twice.
         counts = self._counts_at_last_summary
         self._counts_at_last_summary = self._control_plane_counts()
         for kind, total in counts.items():
@@ -473,7 +485,38 @@ class Auditor:
     async def _have_countersigned(self) -> None:
         # If no other node has countersigned, try again soon.
         if not await self.checkpoint():
-            self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+            self._next_checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+
+    async def checkpoint(self) -> int:
+        """Have other nodes countersign the end of the log. Returns how many have done so."""
+        if self._log is None:
+            return 0
+        end = await self._end_of(self._log)
+        asked_at = self._runtime.clock()
+        count = await self.witness.have_countersigned(end)
+        if count:
+            # Entries that were written while the witnesses were being asked are not covered by their signatures.
+            self._unsigned_since = asked_at if self._last_entry_at > asked_at else None
+        # A witness's answer may have raised the alarm. Note which log it concerns, so that a reset can end it.
+        if self._damaged_log is None and self._has_alarm:
+            self._damaged_log = end.log
+        return count
+
+    async def _end_of(self, log: AuditLog) -> LogEnd:
+        """Ask the log's thread for the number and the hash of the last entry."""
+        ended: asyncio.Future[LogEnd] = self._runtime.loop.create_future()
+
+        def take(end: LogEnd) -> None:
+            if not ended.done():
+                ended.set_result(end)
+
+        def pass_to_loop(end: LogEnd) -> None:
+            # The log's thread must continue even if the event loop is closed.
+            with suppress(RuntimeError):
+                self._runtime.loop.call_soon_threadsafe(take, end)
+
+        log.call_with_end(pass_to_loop)
+        return await ended
 
     # -- resets --------------------------------------------------------------------------------------------------------
 
@@ -492,9 +535,10 @@ class Auditor:
     def _end_alarm(self) -> None:
         self._damaged_log = None
         self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
-        self._verify_at = self._checkpoint_at = self._runtime.clock()
+        self._next_verification_at = self._next_checkpoint_at = self._runtime.clock()
 
     async def _reset_log(self, signed: SignedLogReset) -> None:
+        """End this machine's damaged log, and with it the alarm."""
         problem = (await self.check()).problem
         # The witness that revealed the damage may be offline now, so fall back on the alarm that it raised.
         for alarm in self._runtime.incidents.problems():
@@ -511,16 +555,23 @@ class Auditor:
         machine = machine_of(identity.node_id if machine is None else machine)
         self._runtime.access.check(Act.ADMINISTER)
         if machine == machine_of(identity.node_id):
-            ended_logs = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
-            ended_logs += await self.witness.own_logs_of(machine)
-            checkpoints, _ = await self._witnessed_checkpoints()
-            ended_logs += [checkpoint.log for checkpoint in checkpoints]
+            ended_logs = await self._own_log_ids(machine)
             signed = sign_log_reset(identity, machine, ended_logs, reason, self._runtime.wall_ms())
             await self._reset_log(signed)
         else:
             signed = await self._order_reset(machine, reason, timeout_s)
+        return await self._announce_reset(signed, others)
 
-        # Have all witnesses forget their checkpoints of the logs that have ended.
+    async def _own_log_ids(self, machine: str) -> list[str]:
+        """Return the ids of all logs that this machine has had, according to its files and to the witnesses."""
+        identity = self._home.identity
+        log_ids = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
+        log_ids += await self.witness.own_logs_of(machine)
+        checkpoints, _ = await self._witnessed_checkpoints()
+        return log_ids + [checkpoint.log for checkpoint in checkpoints]
+
+    async def _announce_reset(self, signed: SignedLogReset, others: list[str]) -> Reach:
+        """Have this node and the ``others`` forget their checkpoints of the logs that a reset has ended."""
         await self.witness.accept(signed)
         answers = await query_each(
             lambda name: self.witness.send_reset(name, signed),
@@ -557,32 +608,6 @@ class Auditor:
                 why = "it runs an older version of zmesh: upgrade it"
             raise Refused(f"{nodes[0]} did not confirm the new audit log: {why}")
         return signed
-
-    async def checkpoint(self) -> int:
-        """Have other nodes countersign the end of the log. Returns how many have done so."""
-        if self._log is None:
-            return 0
-        ended: asyncio.Future[LogEnd] = self._runtime.loop.create_future()
-
-        def take(end: LogEnd) -> None:
-            if not ended.done():
-                ended.set_result(end)
-
-        def pass_to_loop(end: LogEnd) -> None:
-            # The log's thread must continue even if the event loop is closed.
-            with suppress(RuntimeError):
-                self._runtime.loop.call_soon_threadsafe(take, end)
-
-        self._log.call_with_end(pass_to_loop)
-        end = await ended
-        asked_at = self._runtime.clock()
-        count = await self.witness.have_countersigned(end)
-        if count:
-            # Entries that were written while the witnesses were being asked are not covered by their signatures.
-            self._unsigned_since = asked_at if self._last_entry_at > asked_at else None
-        if self._damaged_log is None and self._has_alarm:
-            self._damaged_log = end.log
-        return count
 
 
 def _digest_of(text: bytes) -> str:

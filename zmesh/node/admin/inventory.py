@@ -37,16 +37,16 @@ from zmesh.security.propagation import Reach, Unreached
 BATCH_S: Final = 2.0
 # The interval between two writes grows with the mesh, because the file does.
 STORE_INTERVAL_PER_NODE_S: Final = 0.25
-# Programs that end within this time of each other do not all write the file.
-SLACK_MS: Final = 60_000
+# A leaving node does not rewrite the file only to advance contact times by this little.
+CONTACT_TOLERANCE_MS: Final = 60_000
 # In a larger mesh, a leaving node stores nothing, because enough other nodes record its departure.
 MAX_NODES_TO_STORE_ON_LEAVE: Final = 64
 # How often the last contact with all running nodes is stored.
-CONTACT_S: Final = 600.0
+CONTACT_INTERVAL_S: Final = 600.0
 # How long an ephemeral machine stays listed after it has gone, so that it can be revoked by name.
-DEPARTED_MS: Final = 600_000
+KEEP_DEPARTED_MS: Final = 600_000
 # A node that has just started uses this longer limit, because it may not have met the machine yet.
-STALE_MS: Final = 86_400_000
+KEEP_DEPARTED_AT_START_MS: Final = 86_400_000
 # How long a background fetch of another issuer's entries may take.
 FETCH_TIMEOUT_S: Final = 10.0
 # This many pages are enough for the largest inventory.
@@ -73,15 +73,15 @@ class MeshInventory:
         # The certificate that was last recorded for each running node.
         self._certificates: dict[str, bytes] = {}
         # The issuers whose entries may have changed.
-        self._to_ask: set[str] = set()
+        self._issuers_to_fetch: set[str] = set()
         # The other nodes that have announced that they hold the authority, as an ordered set.
         self._issuers: dict[str, None] = {}
-        self._answering = 0
+        self._answering = 0  # This counts the requests of other nodes that are in progress.
         self._began_ms = plane.runtime.wall_ms()
         self._wakeup = plane.runtime.timers.wake_event()
         plane.dispatcher.register_control(AskInventory, self._handle_request)
         plane.dispatcher.register_control(
-            InventoryChanged, lambda reply_to, _: self._to_ask.add(reply_to.origin.node_id)
+            InventoryChanged, lambda reply_to, _: self._issuers_to_fetch.add(reply_to.origin.node_id)
         )
 
     async def listing(self, timeout_s: float) -> InventoryListing:
@@ -122,6 +122,7 @@ class MeshInventory:
             if record.authority and not record.client:
                 online.add(machine_of(record.node_id))
         issuers = [machine for machine in listing.expected(now_ms) if machine.has_authority]
+        # If an entry is only an additional name of a machine, ``home`` is that machine's main name.
         return {machine.name for machine in issuers if online.isdisjoint((machine.name, machine.home))}
 
     async def warnings(self) -> tuple[str, ...]:
@@ -136,6 +137,7 @@ class MeshInventory:
 
     def _has_fingerprint(self, record: NodeRecord, fingerprint: str) -> bool:
         """Return whether a running node belongs to the listed machine, and not to another one of the same name."""
+        # An additional node, such as "desk/2", has a key of its own, so its fingerprint cannot be compared.
         return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
     async def _open(self) -> Inventory:
@@ -150,21 +152,30 @@ class MeshInventory:
         """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
         if isinstance(notice, ExpelledNotice):
             self._registry.table.expel(notice.node_id)
-        if not isinstance(notice, PeerNotice):
-            return
-        record = notice.event.record
+        if isinstance(notice, PeerNotice):
+            self._track_issuer(notice.event.record, notice.event.kind)
+            self._track_contact(notice.event.record, notice.event.kind)
+
+    def _track_issuer(self, record: NodeRecord, kind: MemberEventKind) -> None:
+        """Keep the list of running issuers current, and plan to fetch the entries of one that has just started."""
         name = record.node_id
-        kind = notice.event.kind
         if record.authority and kind not in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._issuers[name] = None
         else:
             self._issuers.pop(name, None)
         if not record.certificate:
-            return
-        if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
-            self._to_ask.add(name)
+            return  # A simulated node has no certificate, and no inventory.
+        has_started = kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED)
+        if has_started and record.authority and not record.client:
+            self._issuers_to_fetch.add(name)
         elif kind is MemberEventKind.LEFT:
-            self._to_ask.discard(name)
+            self._issuers_to_fetch.discard(name)
+
+    def _track_contact(self, record: NodeRecord, kind: MemberEventKind) -> None:
+        """Record a contact when a node ends, and when it is first seen with a certificate."""
+        name = record.node_id
+        if not record.certificate:
+            return
         if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._certificates.pop(name, None)
             self._record_contact(record, self._registry.table.last_heartbeat_of(name))
@@ -174,9 +185,9 @@ class MeshInventory:
 
     def _record_contact(self, record: NodeRecord, at_ms: int) -> None:
         machine = machine_of(record.node_id)
-        # The default of 1 ignores a time of 0, which means that there was no contact.
-        _, last_ms = self._unstored_contacts.get(machine, (record, 1))
-        if at_ms >= last_ms:
+        _, last_ms = self._unstored_contacts.get(machine, (record, 0))
+        # A time of 0 means that the node was never heard.
+        if at_ms > 0 and at_ms >= last_ms:
             self._unstored_contacts[machine] = record, at_ms
 
     def _record_all_contacts(self) -> None:
@@ -187,7 +198,7 @@ class MeshInventory:
                 self._record_contact(record, self._registry.table.last_heartbeat_of(record.node_id))
 
     async def store(self, slack_ms: int = 0) -> None:
-        """Store the contacts that were recorded."""
+        """Write the recorded contacts to the file, unless they would only advance its times by up to ``slack_ms``."""
         heard = self._unstored_contacts
         self._unstored_contacts = {}
         contacts = [(record.node_id, record.certificate, record.software, at_ms) for record, at_ms in heard.values()]
@@ -212,14 +223,16 @@ class MeshInventory:
         """Forget the ephemeral machines that have gone. This needs no ruling: one that returns is listed again."""
         now_ms = self._runtime.wall_ms()
         present = {machine_of(record.node_id) for record in self._registry.table.present_records()}
-        absence_ms = DEPARTED_MS if now_ms - self._began_ms >= DEPARTED_MS else STALE_MS
+        absence_ms = KEEP_DEPARTED_MS if now_ms - self._began_ms >= KEEP_DEPARTED_MS else KEEP_DEPARTED_AT_START_MS
         await in_thread(inventory.prune, present, now_ms - absence_ms, now_ms)
 
     async def leave(self) -> None:
         """Store the last contacts."""
         if len(self._registry.names()) <= MAX_NODES_TO_STORE_ON_LEAVE:
             self._record_all_contacts()
-            await self.store(SLACK_MS)
+            await self.store(CONTACT_TOLERANCE_MS)
+
+    # -- the background task -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Store contacts, and exchange changes with the other issuers. Runs until cancelled."""
@@ -227,11 +240,11 @@ class MeshInventory:
         record_all_at = 0.0
         store_at = 0.0
         stored_at = -inf
-        # The ledger's stamp and the list of issuers at the last notification. A change of either needs a new one.
-        announced = None
+        announced_version: object = None
         other_issuers: list[NodeRecord] = []
         while True:
-            # While there are other issuers, the loop polls: other processes may change the ledger unannounced.
+            # Sleep until the node has work or a write is due. An issuer that has others to notify polls instead,
+            # because another process of this machine may change the ledger at any time.
             if not other_issuers:
                 wake_at = min(record_all_at, store_at) if self._unstored_contacts else record_all_at
                 with suppress(TimeoutError):
@@ -241,7 +254,7 @@ class MeshInventory:
             self._wakeup.clear()
 
             if self._runtime.clock() >= record_all_at:
-                record_all_at = self._runtime.clock() + CONTACT_S
+                record_all_at = self._runtime.clock() + CONTACT_INTERVAL_S
                 self._record_all_contacts()
             # The interval follows the current size of the mesh, so that a wave of joins postpones the write.
             store_at = stored_at + STORE_INTERVAL_PER_NODE_S * self._registry.table.count()
@@ -250,25 +263,9 @@ class MeshInventory:
                 await self.store()
 
             other_issuers = self._other_issuers() if self._is_issuer() else []
-            if not other_issuers:
-                continue
-            # The code that uses the ledger reports its errors.
-            with suppress(KeystoreError):
-                ledger_stamp = await in_thread(lambda: self._home.authority().stamp())
-                version = ledger_stamp, [(issuer.node_id, issuer.incarnation) for issuer in other_issuers]
-                if version != announced:
-                    announced = version
-                    self._notify(other_issuers)
-
-            # Fetch the entries that may have changed. An issuer that does not answer is asked again next time.
-            asked = self._to_ask
-            self._to_ask = set()
-            failures = await asyncio.gather(
-                *(self._fetch(issuer, FETCH_TIMEOUT_S) for issuer in other_issuers if issuer.node_id in asked)
-            )
-            self._to_ask.update(
-                failure.node_id for failure in failures if failure is not None and failure.cause == "silent"
-            )
+            if other_issuers:
+                announced_version = await self._announce_changes(other_issuers, announced_version)
+                await self._fetch_changes(other_issuers)
 
     # -- the other issuers ---------------------------------------------------------------------------------------------
 
@@ -292,6 +289,26 @@ class MeshInventory:
             if not record.client
         }
         return [record for directory, record in found.items() if directory not in own_directories]
+
+    async def _announce_changes(self, issuers: list[NodeRecord], announced_version: object) -> object:
+        """Notify the issuers if the ledger or the list of issuers has changed. Returns the version that they know."""
+        # The code that uses the ledger reports its errors.
+        with suppress(KeystoreError):
+            ledger_stamp = await in_thread(lambda: self._home.authority().stamp())
+            version = ledger_stamp, [(issuer.node_id, issuer.incarnation) for issuer in issuers]
+            if version != announced_version:
+                announced_version = version
+                self._notify(issuers)
+        return announced_version
+
+    async def _fetch_changes(self, issuers: list[NodeRecord]) -> None:
+        """Fetch the entries that may have changed. An issuer that does not answer is asked again next time."""
+        changed_ids = self._issuers_to_fetch
+        self._issuers_to_fetch = set()
+        fetches = [self._fetch(issuer, FETCH_TIMEOUT_S) for issuer in issuers if issuer.node_id in changed_ids]
+        for failure in await asyncio.gather(*fetches):
+            if failure is not None and failure.cause == "silent":
+                self._issuers_to_fetch.add(failure.node_id)
 
     def _notify(self, others: list[NodeRecord]) -> None:
         for record in others:
@@ -329,6 +346,8 @@ class MeshInventory:
         except NetworkError as error:
             return Unreached(name, "refused", str(error))
         return None
+
+    # -- answering other nodes -----------------------------------------------------------------------------------------
 
     def _handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:

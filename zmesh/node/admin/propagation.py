@@ -1,7 +1,10 @@
 """Finds out which machines have the CA's decisions: revocations, delegations, roles, invitations and the policy.
 
 These signed decisions are called *rulings*. Nodes with the same rulings have the same digest of them, so one request
-serves for every kind of ruling.
+serves for every kind of ruling. The result is a ``Reach``: the names of the nodes that have confirmed, and an
+``Unreached`` with the reason for each of the others.
+
+Other commands that query all nodes also use this module, to learn whose answers are missing (``unreached``).
 """
 
 from __future__ import annotations
@@ -30,13 +33,16 @@ from zmesh.security.rulings_file import Rulings
 
 # How long to wait for this node to apply a change. That normally takes milliseconds.
 LOCAL_APPLY_TIMEOUT_S: Final = 5.0
+# The pause between two polls of a node doubles from the first value to the second.
 FIRST_POLL_S: Final = 0.02
-# The nodes of a large mesh are asked in turn. Each gets this long, even if the timeout is nearly over by then.
-LATE_TURN_S: Final = 2.0
 LONGEST_POLL_S: Final = 0.5
-OFF: Final = "offline or unreachable: will be updated when it reconnects"
-NOT_STORED: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
-IGNORES: Final = "runs an older version that ignores the change: upgrade it"
+# The nodes of a large mesh are asked in turn. Each gets this long, even if the timeout is nearly over by then.
+MIN_WAIT_PER_NODE_S: Final = 2.0
+
+# These texts tell the user why a node was not reached.
+OFFLINE_DETAIL: Final = "offline or unreachable: will be updated when it reconnects"
+NOT_STORED_DETAIL: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
+OLD_VERSION_DETAIL: Final = "runs an older version that ignores the change: upgrade it"
 
 
 class PropagationCheck:
@@ -79,9 +85,10 @@ class PropagationCheck:
     ) -> Reach:
         """Wait until all nodes have this machine's decisions in force and on their disks, for ``timeout_s`` at most.
 
-        ``concerns`` takes a machine's name, and returns whether to wait for that machine. Pass ``ignored`` if older
-        versions of zmesh store and forward this kind of decision without applying it. The string completes the message
-        "runs an older version that ...".
+        ``concerns`` takes a machine's name, and returns whether to wait for that machine.
+
+        Older versions of zmesh store some kinds of decisions without applying them. For such a decision, ``ignored``
+        tells the user what an old node does instead, as in "still lists the machine, and accepts its certificate".
         """
         own = self._runtime.node_id
         records = self._nodes_to_ask(concerns)
@@ -94,29 +101,33 @@ class PropagationCheck:
                 (), (Unreached(own, "silent", "it has not loaded the change yet, so no other node has been notified"),)
             )
 
-        # Ask this node first. The verdict on a node is None if it has confirmed the rulings.
+        # Ask this node first.
         records.sort(key=lambda record: record.node_id != own)
-        min_wait_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), LATE_TURN_S))
+        min_wait_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), MIN_WAIT_PER_NODE_S))
 
         async def confirm(record: NodeRecord) -> Unreached | None:
-            return await self._confirm(record, max(until - self._runtime.clock(), min_wait_s), timeout_s, ignored)
+            wait_s = max(until - self._runtime.clock(), min_wait_s)
+            return await self._confirm(record, wait_s, timeout_s, ignored)
 
-        verdicts = await query_each(
+        failures = await query_each(
             confirm, records, min_wait_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
         )
-        reached = [
-            machine_of(record.node_id) if record.client else record.node_id
-            for record, verdict in zip(records, verdicts, strict=True)
-            if verdict is None
-        ]
-        # Treat a node that has shut down without confirming as if it had shut down before this check. Its machine is
-        # then reported as unreached only if no other node of that machine was asked.
-        remaining = {
-            record.node_id: verdict
-            for record, verdict in zip(records, verdicts, strict=True)
-            if verdict is None or not self._has_left(record.node_id)
-        }
-        unreached = await self.unreached(remaining, remaining.values(), concerns, OFF)
+        return await self._reach_of(records, failures, concerns)
+
+    async def _reach_of(
+        self, records: list[NodeRecord], failures: Iterable[Unreached | None], concerns: Callable[[str], bool]
+    ) -> Reach:
+        """Sum up the answers of the nodes in ``records``. ``failures`` has None for each node that has confirmed."""
+        reached = []
+        answers: dict[str, Unreached | None] = {}
+        for record, failure in zip(records, failures, strict=True):
+            if failure is None:
+                reached.append(machine_of(record.node_id) if record.client else record.node_id)
+            elif self._has_left(record.node_id):
+                # The node has shut down meanwhile, so treat it as not asked. Another node may speak for its machine.
+                continue
+            answers[record.node_id] = failure
+        unreached = await self.unreached(answers, answers.values(), concerns, OFFLINE_DETAIL)
         return Reach(tuple(sorted(set(reached))), tuple(unreached))
 
     def _nodes_to_ask(self, concerns: Callable[[str], bool]) -> list[NodeRecord]:
@@ -133,18 +144,21 @@ class PropagationCheck:
         node = self._registry.table.nodes.get(node_id)
         return node is not None and node.has_left
 
-    def is_awaited(self, node_id: str) -> bool:
-        """Whether a command is incomplete without this node.
+    # -- whose answers are missing -------------------------------------------------------------------------------------
 
-        That is true of every node, except one that is gone or suspected and whose machine is ephemeral, forgotten or
-        revoked.
+    def is_awaited(self, node_id: str) -> bool:
+        """Whether the user should be told if this node does not answer.
+
+        An absent node is excused if its machine is not expected to return: it is ephemeral, forgotten or revoked.
         """
         table = self._registry.table
         is_absent = node_id in table.nodes and (table.is_gone(node_id) or table.is_suspected(node_id))
-        if is_absent and is_ephemeral(self._registry.certificate_of(node_id)):
+        if not is_absent:
+            return True
+        if is_ephemeral(self._registry.certificate_of(node_id)):
             return False
         with suppress(KeystoreError):
-            return not (is_absent and self._revocation_of(node_id))
+            return not self._revocation_of(node_id)
         return True
 
     async def unreached(
@@ -156,22 +170,29 @@ class PropagationCheck:
     ) -> list[Unreached]:
         """Return the nodes and machines that a query has not reached, sorted by name.
 
-        ``nodes`` were asked, and gave ``answers``. The result has the failures among those answers. It also has, with
-        the explanation ``why_off``, each expected machine of which no node was asked, and each node that ``_lost``
-        returns.
+        ``nodes`` were asked, and gave ``answers``. The result has:
+
+        - the failures among those answers
+        - each expected machine of which no node was asked, with the explanation ``why_off``
+        - each unresponsive node of the other machines, with the same explanation
         """
-        asked = {machine_of(node_id) for node_id in (self._runtime.node_id, *nodes)}
+        asked_machines = {machine_of(node_id) for node_id in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
-        off = {
+        # If an entry is only an additional name of a machine, ``home`` is that machine's main name.
+        offline_machines = {
             machine.name
             for machine in expected
-            if concerns(machine.name) and asked.isdisjoint((machine.name, machine.home))
+            if concerns(machine.name) and asked_machines.isdisjoint((machine.name, machine.home))
         }
-        lost = await self._lost(expected)
-        off |= {name for name in lost if concerns(machine_of(name)) and machine_of(name) not in off}
+        offline_nodes = {
+            name
+            for name in await self._unresponsive_nodes(expected)
+            if concerns(machine_of(name)) and machine_of(name) not in offline_machines
+        }
+        offline = offline_machines | offline_nodes
 
         failed = [answer for answer in answers if isinstance(answer, Unreached) and self.is_awaited(answer.node_id)]
-        failed += [Unreached(name, "off", why_off) for name in off.difference(nodes)]
+        failed += [Unreached(name, "off", why_off) for name in offline.difference(nodes)]
         return sorted(failed, key=lambda failure: failure.node_id)
 
     async def expected(self) -> list[Machine]:
@@ -186,8 +207,8 @@ class PropagationCheck:
         names = [node.node_id for node in self._registry.nodes() if not (node.is_client or node.is_ephemeral)]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
 
-    async def _lost(self, expected: list[Machine]) -> set[str]:
-        """Nodes that may be frozen or cut off, although another node of their machine has answered."""
+    async def _unresponsive_nodes(self, expected: list[Machine]) -> set[str]:
+        """Return the nodes that have vanished without leaving. They may be frozen or cut off, and still run."""
         machines = {machine.name for machine in expected}
         gone = [node for node in self._registry.nodes() if self._registry.table.is_gone(node.node_id)]
         silent = {node.node_id for node in gone if not (node.has_left or node.is_client)}
@@ -197,6 +218,8 @@ class PropagationCheck:
             with suppress(KeystoreError):
                 running = {node.node_id for node in await in_thread(self._home.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
+
+    # -- polling one node ----------------------------------------------------------------------------------------------
 
     async def _until_own_applied(self) -> None:
         """Wait until this node has loaded the new decision from the disk.
@@ -217,7 +240,7 @@ class PropagationCheck:
         """
         name = record.node_id
         if not record.has_policies:
-            return Unreached(name, "earlier_version", IGNORES)
+            return Unreached(name, "earlier_version", OLD_VERSION_DETAIL)
         if ignored and not record.supports_rulings:
             return Unreached(name, "earlier_version", f"runs an older version that {ignored}: upgrade it")
         pause_s = FIRST_POLL_S
@@ -226,13 +249,14 @@ class PropagationCheck:
                 while not self._registry.table.is_gone(name):
                     report = await self._report_of(record)
                     if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
+                        # The node has the rulings in force. They must be on its disk too.
                         if report.stored == report.digest:
                             return None
                         if report.cannot_store:
-                            return Unreached(name, "not_stored", NOT_STORED)
+                            return Unreached(name, "not_stored", NOT_STORED_DETAIL)
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_POLL_S)
-                return Unreached(name, "off", OFF)
+                return Unreached(name, "off", OFFLINE_DETAIL)
         return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: will be updated as soon as possible")
 
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:

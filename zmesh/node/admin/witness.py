@@ -93,7 +93,8 @@ class Witness:
         self._rpc = rpc
         self._write_entry = write_entry
         # The signatures that this node has made are read from its own log on first use.
-        self._signed: SignedLogs | None = None
+        self._signed_logs: SignedLogs | None = None
+        # This holds the time of the last signature for each node, for the rate limit.
         self._signed_at: dict[str, float] = {}
         self._signing = asyncio.Lock()
         self._loading = asyncio.Lock()
@@ -133,7 +134,10 @@ class Witness:
         if signed_reset is not None:
             await self.send_reset(node_id, signed_reset)
         report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
-        for checkpoint, proof in self._valid_checkpoints(report.proofs if report else (), self._runtime.node_id):
+        if report is None:
+            return False
+        # The witness answers with the new checkpoint, or else with an earlier one that contradicts this log.
+        for checkpoint, proof in self._valid_checkpoints(report.proofs, self._runtime.node_id):
             if LogEnd(checkpoint.log, checkpoint.number, checkpoint.hash) == end and checkpoint.witness == node_id:
                 self._write_entry(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
                 return True
@@ -183,7 +187,7 @@ class Witness:
         """The logs of that machine which this node has signed."""
         if self._files is None:
             return []
-        logs = await self._load(self._files)
+        logs = await self._load_signed_logs(self._files)
         return logs.logs_of(machine)
 
     async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
@@ -212,6 +216,10 @@ class Witness:
     def _valid_checkpoints(
         self, proofs: Sequence[bytes], node_id: str, log: str | None = None
     ) -> list[tuple[Checkpoint, bytes]]:
+        """Verify proofs, and return those about ``node_id``, each with its decoded checkpoint.
+
+        If ``node_id`` names a machine, the checkpoints of its other nodes count too, if they belong to ``log``.
+        """
         identity = self._home.identity
         found = []
         for proof in proofs:
@@ -241,21 +249,31 @@ class Witness:
         self._runtime.tasks.spawn(self._answer(reply_to, request.ticket, reply_to.origin.node_id, end))
 
     def _handle_request(self, reply_to: Outbox, request: AskCheckpoints) -> None:
-        self._runtime.tasks.spawn(self._answer(reply_to, request.ticket, request.node_id, None, request.beginning))
+        self._runtime.tasks.spawn(
+            self._answer(reply_to, request.ticket, request.node_id, end=None, reset_proof=request.beginning)
+        )
 
     async def _answer(
         self, reply_to: Outbox, ticket: int, node_id: str, end: LogEnd | None, reset_proof: bytes = b""
     ) -> None:
-        """Countersign ``end`` or, if that is None, send the remembered signatures of the node's log."""
+        """Answer either kind of request with a ``CheckpointReport``.
+
+        - ``AskCountersignature`` has the ``end`` of a log, and gets a signature for it.
+        - ``AskCheckpoints`` has no ``end``, and gets the signatures that this node remembers for ``node_id``. It may
+          carry a ``reset_proof``, which is applied first.
+        """
         files = self._files
         refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
         proofs: list[bytes] = []
         if files is not None:
             # Signatures are made one at a time, because each is checked against the earlier ones.
             async with self._signing:
-                signed = await self._load(files)
-                key = self._registry.table.fingerprint_of(node_id)
-                proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
+                logs = await self._load_signed_logs(files)
+                fingerprint = self._registry.table.fingerprint_of(node_id)
+                if end is None:
+                    proofs = logs.proofs(node_id, fingerprint)
+                else:
+                    proofs = self._countersign(logs, node_id, fingerprint, end)
         if reply_to.closed is None:
             reply_to.append_control(CheckpointReport(ticket, proofs, refusal))
 
@@ -268,8 +286,8 @@ class Witness:
             reset = signed.reset
             if files is None:
                 return ""
-            logs = await self._load(files)
-            if reset.log in logs.begun:
+            logs = await self._load_signed_logs(files)
+            if reset.log in logs.started_by_reset:
                 return ""
             await self._check_right(signed)
             # If the signer itself sends a reset of this machine's log, it asks this node to carry the reset out.
@@ -301,8 +319,8 @@ class Witness:
         if self._files is None:
             return
         async with self._signing:
-            logs = await self._load(self._files)
-            if signed.reset.log in logs.begun:
+            logs = await self._load_signed_logs(self._files)
+            if signed.reset.log in logs.started_by_reset:
                 return
             for node_id in logs.end(signed.reset):
                 self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
@@ -318,21 +336,17 @@ class Witness:
             proof=entry.proof,
         )
 
-    def _countersign(self, signed: SignedLogs, node_id: str, key: str, end: LogEnd) -> list[bytes]:
-        """Sign the end of a log. Returns the signature, or an earlier one that contradicts this end."""
-        known = signed.contradiction(node_id, key, end)
-        if known is not None:
-            checkpoint, proof = known
-            reason = (
-                f"the audit log of {node_id} was truncated, modified or replaced: it ends with entry {end.number} of "
-                f"log {end.log[:8]}, and does not continue from entry {checkpoint.number} of log "
-                f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
-                "audit accept'"
-            )
-            is_new = signed.record_contradiction(node_id, key, end.log)
-            if is_new:
-                self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
-                self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
+    def _countersign(self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd) -> list[bytes]:
+        """Sign the end of another node's log, and return the proofs with which to answer.
+
+        The list has the new signature, or an earlier one that contradicts ``end``. It is empty if the node asks too
+        often.
+        """
+        contradiction = logs.contradiction(node_id, fingerprint, end)
+        if contradiction is not None:
+            checkpoint, proof = contradiction
+            self._report_contradiction(logs, node_id, fingerprint, end, checkpoint)
+            # A log that was truncated or rewritten is not signed. One that replaces another log is signed below.
             if checkpoint.log == end.log:
                 return [proof]
 
@@ -347,24 +361,42 @@ class Witness:
         proof = countersign(identity, node_id, end, self._runtime.wall_ms())
         is_ephemeral_machine = is_ephemeral(self._registry.certificate_of(node_id))
         checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
-        signed.add(key, checkpoint, proof, is_ephemeral=is_ephemeral_machine)
+        logs.add(fingerprint, checkpoint, proof, is_ephemeral=is_ephemeral_machine)
         detail = EPHEMERAL if is_ephemeral_machine else ""
-        self._write_entry(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof, detail=detail)
+        self._write_entry(
+            AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=fingerprint, proof=proof, detail=detail
+        )
         return [proof]
 
-    async def _load(self, files: AuditFiles) -> SignedLogs:
+    def _report_contradiction(
+        self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd, checkpoint: Checkpoint
+    ) -> None:
+        """Report, once for each log, that its ``end`` does not continue from an earlier ``checkpoint``."""
+        reason = (
+            f"the audit log of {node_id} was truncated, modified or replaced: it ends with entry {end.number} of "
+            f"log {end.log[:8]}, and does not continue from entry {checkpoint.number} of log "
+            f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
+            "audit accept'"
+        )
+        is_new = logs.record_contradiction(node_id, fingerprint, end.log)
+        if is_new:
+            self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
+            self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
+
+    async def _load_signed_logs(self, files: AuditFiles) -> SignedLogs:
         identity = self._home.identity
         async with self._loading:
-            if self._signed is None:
-                self._signed = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
-        return self._signed
+            if self._signed_logs is None:
+                self._signed_logs = await in_thread(
+                    _read_signed_logs, files, identity.mesh_id, identity.authority_public
+                )
+        return self._signed_logs
 
 
 class _LogName(NamedTuple):
     node_id: str
-    # The fingerprint of the node's key.
-    key: str
-    log: str
+    fingerprint: str  # This identifies the node's key.
+    log: str  # This is the log's id.
 
 
 class _Countersignature(NamedTuple):
@@ -386,13 +418,13 @@ class SignedLogs:
         # The logs of ephemeral machines, the least recently signed first.
         self._ephemeral: dict[_LogName, None] = {}
         # The ids of the logs that were started by an accepted reset.
-        self.begun: dict[str, None] = {}
+        self.started_by_reset: dict[str, None] = {}
 
     def end(self, reset: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
-        if len(self.begun) >= MAX_LOGS:
-            del self.begun[next(iter(self.begun))]
-        self.begun[reset.log] = None
+        if len(self.started_by_reset) >= MAX_LOGS:
+            del self.started_by_reset[next(iter(self.started_by_reset))]
+        self.started_by_reset[reset.log] = None
         ended = [name for name in self._logs if name.log in reset.ended]
         for name in ended:
             del self._logs[name]
@@ -400,9 +432,9 @@ class SignedLogs:
         self._contradicted = {name: None for name in self._contradicted if name.node_id not in nodes}
         return nodes
 
-    def add(self, key: str, checkpoint: Checkpoint, proof: bytes, *, is_ephemeral: bool = False) -> None:
+    def add(self, fingerprint: str, checkpoint: Checkpoint, proof: bytes, *, is_ephemeral: bool = False) -> None:
         """Remember a signature. The older the signatures are, the larger are the gaps between those that are kept."""
-        name = _LogName(checkpoint.node, key, checkpoint.log)
+        name = _LogName(checkpoint.node, fingerprint, checkpoint.log)
         if is_ephemeral:
             self._ephemeral.pop(name, None)
             self._ephemeral[name] = None
@@ -412,19 +444,15 @@ class SignedLogs:
                 self._logs.pop(oldest, None)
         if name not in self._logs and len(self._logs) >= MAX_LOGS:
             self._logs.pop(next(iter(self._logs)))
-        signed = self._logs.setdefault(name, [])
-        signed.append(_Countersignature(checkpoint, proof))
-        if len(signed) > MAX_SIGNED:
-            # Keep the first and the last. Drop the one that leaves the smallest gap, relative to its age.
-            numbers = [signature.checkpoint.number for signature in signed]
-            inner = range(1, len(signed) - 1)
-            gaps = {index: (numbers[index + 1] - numbers[index - 1]) / (len(signed) - index) for index in inner}
-            del signed[min(inner, key=lambda index: gaps[index])]
+        signatures = self._logs.setdefault(name, [])
+        signatures.append(_Countersignature(checkpoint, proof))
+        if len(signatures) > MAX_SIGNED:
+            del signatures[_least_useful(signatures)]
 
     def logs_of(self, machine: str) -> list[str]:
         return [log for node_id, _, log in self._logs if machine_of(node_id) == machine]
 
-    def proofs(self, node_id: str, key: str) -> list[bytes]:
+    def proofs(self, node_id: str, fingerprint: str) -> list[bytes]:
         """The signatures for logs of that node. If they do not fit into an answer, only the last ones.
 
         The nodes of a machine write to one log, and the node that obtained a signature may never run again. So the
@@ -433,11 +461,11 @@ class SignedLogs:
         """
         own: list[_Countersignature] = []
         further: list[_Countersignature] = []
-        for name, signed in self._logs.items():
-            if name.node_id == node_id and name.key == key:
-                own += signed
+        for name, signatures in self._logs.items():
+            if name.node_id == node_id and name.fingerprint == fingerprint:
+                own += signatures
             elif name.node_id.startswith(f"{node_id}/"):
-                further += signed
+                further += signatures
         further.sort(key=lambda signature: signature.checkpoint.at_ms)
         chosen = own + further[-MAX_SIGNED:]
         found = [signature.proof for signature in chosen[-MAX_CHECKPOINTS:]]
@@ -445,42 +473,61 @@ class SignedLogs:
             del found[0]
         return found
 
-    def contradiction(self, node_id: str, key: str, end: LogEnd) -> tuple[Checkpoint, bytes] | None:
+    def contradiction(self, node_id: str, fingerprint: str, end: LogEnd) -> tuple[Checkpoint, bytes] | None:
         """Return an earlier signature that shows that the log was truncated, rewritten or replaced, or None."""
-        if same_log := self._logs.get(_LogName(node_id, key, end.log)):
+        if same_log := self._logs.get(_LogName(node_id, fingerprint, end.log)):
             checkpoint, proof = same_log[-1]
             is_other = checkpoint.number == end.number and checkpoint.hash != end.hash
             if checkpoint.number > end.number or is_other:
                 return checkpoint, proof
             return None
         # The log is new to this node. If the same node has had another log, that one was replaced.
-        others = (signed[-1] for name, signed in self._logs.items() if name.node_id == node_id and name.key == key)
+        others = (
+            signatures[-1]
+            for name, signatures in self._logs.items()
+            if name.node_id == node_id and name.fingerprint == fingerprint
+        )
         return next(others, None)
 
-    def record_contradiction(self, node_id: str, key: str, log: str) -> bool:
+    def record_contradiction(self, node_id: str, fingerprint: str, log: str) -> bool:
         """Remember a contradiction. Returns whether it is new."""
-        name = _LogName(node_id, key, log)
+        name = _LogName(node_id, fingerprint, log)
         is_new = name not in self._contradicted and len(self._contradicted) < MAX_LOGS
         if is_new:
             self._contradicted[name] = None
         return is_new
 
 
-def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedLogs:
-    signed = SignedLogs()
+def _least_useful(signatures: list[_Countersignature]) -> int:
+    """Return the index of the signature to drop, which is never the first or the last.
+
+    Dropping a signature leaves a gap of entries between its neighbours. A gap matters less the older it is.
+    """
+
+    def cost(index: int) -> float:
+        gap = signatures[index + 1].checkpoint.number - signatures[index - 1].checkpoint.number
+        age = len(signatures) - index
+        return gap / age
+
+    return min(range(1, len(signatures) - 1), key=cost)
+
+
+def _read_signed_logs(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedLogs:
+    """Rebuild the signatures that this node has made from the entries of its own audit log. Blocks."""
+    logs = SignedLogs()
     try:
         # Signatures stay valid after a reset of this machine's own log, so its earlier logs are read too.
         for entry in chain(files.earlier_entries(), files.entries()):
             try:
                 if entry.event is AuditEvent.WITNESSED:
                     checkpoint = read_checkpoint(entry.proof, mesh_id, authority_public)
-                    signed.add(entry.key, checkpoint, entry.proof, is_ephemeral=entry.detail == EPHEMERAL)
+                    logs.add(entry.key, checkpoint, entry.proof, is_ephemeral=entry.detail == EPHEMERAL)
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
-                    signed.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
+                    logs.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
                 logger.warning(
                     "a countersignature (another node's signature) in the audit log is corrupt: %s", violation
                 )
     except KeystoreError as error:
         logger.warning("cannot read the stored audit log countersignatures: %s", error)
-    return signed
+    return logs

@@ -7,6 +7,9 @@ A node is *admitted* once its certificate is verified, and is a *member* once it
 that the protocol maintains. In a *small* mesh, this node finds routes to all members at once. In a larger, *wide* mesh,
 it finds most routes only when they are needed. A *ruling* is a signed decision of the mesh's certificate authority,
 such as a revocation.
+
+The attribute ``machine`` of the driver is the protocol's state machine. In a record or a contact, ``machine``
+identifies a computer. An ``Alive`` is a node's signed *statement* that it is running.
 """
 
 from __future__ import annotations
@@ -210,8 +213,8 @@ class MembershipDriver:
     def last_heard_ms(self, node_id: str) -> int | None:
         """The time of a node's last sign of life, in ms since the epoch. Safe in any thread.
 
-        For a member that only other nodes watch, it is the time at which a neighbour last reported the same view as
-        ours, which contains the member.
+        A frame from the node is a direct sign. But in a wide mesh, this node monitors only a few members. For the
+        others, there is an indirect sign: a neighbour's heartbeat *confirms* a view that still contains them.
         """
         heard_ms = self.heard_ms.get(node_id)
         # Any thread may read the view, because views are immutable.
@@ -221,12 +224,12 @@ class MembershipDriver:
         if since is None:
             # Only other nodes monitor the member. A time of 0 means that there has been no sign of life.
             return max(heard_ms or 0, self._confirmed_ms) or None
-        # Until this node began to monitor the member, the member's other observers vouched for it.
-        since_ms = now_ms() - round(1000 * (self._clock() - since))
         if not heard_ms:
             return heard_ms
-        vouched_ms = min(since_ms, self._confirmed_ms)
-        return max(heard_ms, vouched_ms)
+        # This node monitors the member, so confirmations count only up to the start of the silence that it measures.
+        silent_since_ms = now_ms() - round(1000 * (self._clock() - since))
+        confirmed_ms = min(silent_since_ms, self._confirmed_ms)
+        return max(heard_ms, confirmed_ms)
 
     def awaited(self) -> set[str]:
         """Return the nodes that are expected to appear in the registry soon. This method is thread-safe."""
@@ -271,6 +274,10 @@ class MembershipDriver:
             self._receive(receive_frames(self._router))
 
     def _receive(self, frames: list[zmq.Frame]) -> None:
+        """Authenticate and decode one message, and pass it to the protocol.
+
+        ZeroMQ labels each frame with a "User-Id", which is the name under which its connection was admitted.
+        """
         sender = str(frames[-1].get("User-Id"))
         admitted = self.allowed.by_name(sender)
         if sender in self.plane_state.expelled:
@@ -324,17 +331,26 @@ class MembershipDriver:
             self._recheck_relay(sender)
 
     def _hold_for_batch(self, sender: str, message: MembershipMessage) -> bool:
-        """Offer a request to join to the ``JoinBatcher``. Returns True if it holds the message for a later batch."""
-        alive = message.alive if isinstance(message, Hello | ViewRequest) else None
-        if isinstance(message, Hello | ViewRequest) and alive and self._asks_to_join(alive, message):
-            is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
-            if is_held:
-                self._perform(self.machine.expect(self._clock(), alive))
-            return is_held
-        if alive is not None or isinstance(message, Proposal):
+        """Hold back a request to join while many nodes are joining, so that one new view can admit them all.
+
+        Returns True if the ``JoinBatcher`` has kept the message. ``handle_timeout`` passes it to the protocol later.
+        """
+        if isinstance(message, Proposal):
             # The sender no longer waits to join: it already has a view, or it is leaving.
             self._join_batcher.forget(sender)
-        return False
+            return False
+        if not isinstance(message, Hello | ViewRequest):
+            return False
+        alive = message.alive
+        if alive is None:
+            return False
+        if not self._asks_to_join(alive, message):
+            self._join_batcher.forget(sender)
+            return False
+        is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
+        if is_held:
+            self._perform(self.machine.expect(self._clock(), alive))
+        return is_held
 
     def _asks_to_join(self, alive: Alive, message: Hello | ViewRequest) -> bool:
         """Whether the message comes from a lone node that wants to become a member."""
@@ -401,7 +417,8 @@ class MembershipDriver:
         self.needs_reconcile = False
         self.refresh_rulings()
         view = self.machine.view
-        # Only a small mesh records each new view at once. A wide mesh may have a new view every second.
+
+        # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
         is_new = view.is_small_mesh and view.digest != self._recorded_view
         if self._contact_at <= now or is_new:
             self._record_contact(now)
@@ -420,15 +437,21 @@ class MembershipDriver:
 
         # Forget the nodes that have not been members for a long time.
         for node_id in [node_id for node_id, at in self.strangers.items() if now - at >= self._forget_after_s]:
-            del self.strangers[node_id]
-            self._routes.forget(node_id)
-            self.allowed.forget(node_id)
-            self._one_way.forget(node_id)
-            self.heard_ms.pop(node_id, None)
-            self.plane_state.loads.pop(node_id, None)
+            self._forget_stranger(node_id)
+
+    def _forget_stranger(self, node_id: str) -> None:
+        del self.strangers[node_id]
+        self._routes.forget(node_id)
+        self.allowed.forget(node_id)
+        self._one_way.forget(node_id)
+        self.heard_ms.pop(node_id, None)
+        self.plane_state.loads.pop(node_id, None)
 
     def _record_contact(self, now: float) -> None:
-        """Record that this machine is in contact with the mesh, if there are other members."""
+        """Store that this machine is in contact with the mesh, and who the members are.
+
+        The next node to start here can then tell whether the machine was offline, and may have missed revocations.
+        """
         view = self.machine.view
         if len(view) > 1:
             self._contact_at = now + CONTACT_INTERVAL_S
@@ -491,18 +514,21 @@ class MembershipDriver:
         tried = self._routes.failed(node_id)
         self._notices.unreachable(node_id)
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
-        member = self.machine.view.members.get(node_id)
-        # The failure is outdated if a member has a new contact by now, or if a non-member is connected. Non-members
-        # matter because a node that was declared dead keeps greeting this one, which may have been stalled at the first
-        # failure.
-        is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
-        if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
+        if tried is None or reason not in (NO_ANSWER, OWN_ADDRESS) or self._is_failure_outdated(node_id, tried):
             return
         if reason == OWN_ADDRESS or relays_of(tried):
             # Allow a grace period, in which the node can find a relay or reconnect to the one that it has.
             self.suspect_unreachable(tried)
         else:
             self.cannot_dial(tried)
+
+    def _is_failure_outdated(self, node_id: str, tried: Contact) -> bool:
+        """Whether a failed handshake with the contact ``tried`` no longer shows that the node is unreachable."""
+        member = self.machine.view.members.get(node_id)
+        if member is not None:
+            return member.contact != tried
+        # Failures with non-members count too, because a node that was declared dead keeps greeting this one.
+        return self._links.connected_route(node_id) is not None
 
     def suspect_unreachable(self, contact: Contact) -> None:
         """Report a node that cannot be dialled now, unless a path to it appears within a grace period."""
@@ -512,6 +538,8 @@ class MembershipDriver:
     def cannot_dial(self, contact: Contact) -> None:
         """Report a node that cannot be dialled, without a grace period."""
         self._one_way.report(contact)
+
+    # -- connections and routes ----------------------------------------------------------------------------------------
 
     def reconnect(self, *, is_hidden: bool) -> None:
         """Replace all connections after a change of this node's network, and dial lost members at once."""
@@ -539,11 +567,11 @@ class MembershipDriver:
         if not is_slow:
             self._routes.connection_failed(node_id)
         member = self.machine.view.members.get(node_id)
-        # In a wide mesh, all nodes would redial at once, and mostly in vain.
-        is_small = self.machine.view.is_small_mesh
-        may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
-        if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
-            self._routes.find_again(member.contact)
+        if member is not None and node_id != self.record.node_id:
+            # In a wide mesh, all nodes would redial a dead member at once. So redial only if another address may work.
+            may_have_other_route = len(member.contact.hosts) > 1 and not is_slow
+            if self.machine.view.is_small_mesh or may_have_other_route:
+                self._routes.find_again(member.contact)
         self._listener.suspect_path(node_id, Symptom.SILENT)
         self._perform(self.machine.disconnected(self._clock(), node_id))
 
@@ -571,6 +599,8 @@ class MembershipDriver:
         if member is not None:
             self._routes.find_again(member.contact)
             self.find(node_id)
+
+    # -- this node's record --------------------------------------------------------------------------------------------
 
     def propose_through(self, node_id: str) -> None:
         """Ask a member to propose this node's latest statement, in case this node cannot reach the view leaders."""
@@ -629,6 +659,8 @@ class MembershipDriver:
         if not self.rulings.is_forgotten(node.certificate):
             self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
+    # -- leaving -------------------------------------------------------------------------------------------------------
+
     def leave(self) -> None:
         """Announce that this node leaves."""
         # Without this record, the next node to start here would wait as if the machine had been offline.
@@ -638,6 +670,8 @@ class MembershipDriver:
     def close(self) -> None:
         """Close the probes' connections."""
         self._probes.close()
+
+    # -- callbacks of the parts ----------------------------------------------------------------------------------------
 
     def _port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
         self._perform(self.machine.port_probed(self._clock(), node_id, outcome))
@@ -752,7 +786,7 @@ class Outgoing:
         self._clock = clock
         # This maps each new member to the time until which it may not know this node.
         self._newcomers: dict[str, float] = {}
-        # The last message and the last ``ViewUpdate`` are cached with their encodings.
+        # These two pairs cache a message with its encoding. See ``_encode``.
         self._last_message: MembershipMessage | None = None
         self._last_frame = b""
         self._last_update: ViewUpdate | None = None
@@ -785,21 +819,26 @@ class Outgoing:
         self._newcomers.pop(node_id, None)
 
     def _encode(self, message: MembershipMessage) -> bytes:
-        """Encode a message.
+        """Encode a message, only once if the same object goes to many nodes.
 
-        Messages to many nodes are cached: heartbeats to all neighbours, and views to new members.
+        A heartbeat goes to all neighbours in a row, so caching the last message suffices. A ``ViewUpdate`` is large,
+        and other messages may come between its receivers, so it has a cache of its own.
         """
-        if isinstance(message, ViewUpdate) and self._last_update is message:
+        if message is self._last_update:
             return self._last_update_frame
-        if self._last_message is not message:
-            try:
-                self._last_frame = encode_membership(message)
-            except MessageTooLarge as error:
-                reason = f"cannot send membership updates to a peer: {error}"
-                self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
-                self._last_frame = encode_membership(ViewUpdate(0, 0))
-            self._last_message = message
-            if isinstance(message, ViewUpdate):
-                self._last_update = message
-                self._last_update_frame = self._last_frame
-        return self._last_frame
+        if message is self._last_message:
+            return self._last_frame
+
+        try:
+            frame = encode_membership(message)
+        except MessageTooLarge as error:
+            reason = f"cannot send membership updates to a peer: {error}"
+            self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
+            # Send an empty update instead.
+            frame = encode_membership(ViewUpdate(0, 0))
+        self._last_message = message
+        self._last_frame = frame
+        if isinstance(message, ViewUpdate):
+            self._last_update = message
+            self._last_update_frame = frame
+        return frame

@@ -1,5 +1,8 @@
 """Finds out whether peers can dial this node, and carries out the decisions of ``RelaySelector``.
 
+A node behind a NAT or a firewall can dial others, but they cannot dial it. Such a node keeps a connection, the
+*tunnel*, open to a reachable member, its *relay*. It lists that relay in its record (``via``), and peers connect there.
+
 This runs on the control thread. See docs/design/21-relays.md, and ``dial_back.py`` for the peers' side.
 """
 
@@ -8,7 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -43,22 +46,29 @@ from zmesh.transport.relay.thread import RelayThread, TunnelState
 SILENT_S: Final = 0.5
 # This replaces ``SILENT_S`` if the handshake suggests that this node is behind a NAT.
 BEHIND_NAT_S: Final = 0.1
-# These are the timeouts of a request to a peer, such as a request to dial back. ``QUESTION_S`` limits the wait for the
-# answer. ``UNCONNECTED_S`` limits the wait for the connection.
-QUESTION_S: Final = 10.0
-UNCONNECTED_S: Final = 2.0
+# A request to a peer, such as a request to dial back, waits this long for its answer and for its connection.
+ANSWER_TIMEOUT_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 2.0
 # If a request cannot be sent because there is no route to the peer, it is retried at this interval.
-NO_ROUTE_S: Final = 0.1
+NO_ROUTE_RETRY_S: Final = 0.1
 # When a member of a large mesh takes a relay, the nodes that use that member ask the relay for a test connection. To
 # spread the load, each first waits a random time of up to ``SPREAD_S`` times the number of members.
 SPREAD_S: Final = 0.02
 # For this long after its machine has changed networks, a node behind a NAT chooses a relay without first testing
 # whether it needs one.
-MOVED_S: Final = 30.0
+AFTER_MOVE_S: Final = 30.0
 MAX_WATCHED: Final = 64
 # At most this many ``PathReport`` messages are in flight. Extra ones are dropped, which is safe because nodes repeat
 # their reports.
 MAX_REPORTS: Final = 16
+
+
+class _ExpectedPeer(NamedTuple):
+    """A peer that should connect to this node by ``deadline``. Anything heard from it since ``since_ms`` counts."""
+
+    deadline: float
+    since_ms: int
+    contact: Contact
 
 
 class _Question(Struct):
@@ -101,6 +111,8 @@ class NatTraversal:
     The detection has three steps. ``welcomed`` puts a peer that has answered into ``watched``. If that peer is still
     silent at its deadline, ``handle_timeout`` tells the selector. The selector may then have this node send a
     *question*: a handshake that asks the peer to dial back, or to act as a relay.
+
+    Where the test is sure to fail, this class skips it: ``RelaySelector.follow`` asks a peer to be the relay at once.
     """
 
     def __init__(
@@ -126,15 +138,16 @@ class NatTraversal:
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self.questions: list[_Question] = []
-        # These peers should contact this node soon. Each node id maps to (deadline, start of the wait in ms, contact).
-        self.watched: dict[str, tuple[float, int, Contact]] = {}
-        # These peers did not contact this node by their deadline in ``watched``, and are not members yet.
-        self._unheard: dict[str, tuple[int, Contact]] = {}
+        # These peers should contact this node soon.
+        self.watched: dict[str, _ExpectedPeer] = {}
+        # These peers did not contact this node by their deadline in ``watched``, and are not members yet. Each entry
+        # keeps the ``since_ms`` and the ``contact`` from there.
+        self._silent_strangers: dict[str, tuple[int, Contact]] = {}
         # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
         # The port offsets of the relays that other nodes of this machine use, until each relay answers a handshake.
         self._shared_offsets: dict[str, int] = {}
-        # Until this time, the node counts as having just changed networks (see ``MOVED_S``).
+        # Until this time, the node counts as having just changed networks (see ``AFTER_MOVE_S``).
         self._moved_until = 0.0
         # A test connection from each of these relays has already been scheduled.
         self.known_relays: set[str] = set()
@@ -142,6 +155,8 @@ class NatTraversal:
     def awaited(self) -> set[str]:
         """Return the ids of the relays that this node is connecting to for the first time. This is thread-safe."""
         return self._selector.awaited(self._clock())
+
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def welcomed(self, welcome: Welcome) -> None:
         """Handle a peer's answer to a handshake, and start waiting for the peer to dial back."""
@@ -162,7 +177,7 @@ class NatTraversal:
             # A member connects with its next heartbeat, so wait for that too. A large mesh may skip some heartbeats.
             beats = 1 if view.is_small_mesh or is_behind_nat else 1 + MAX_PAUSE
             wait_s += beats * self._membership.machine.interval_s
-        self.watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
+        self.watched.setdefault(contact.node_id, _ExpectedPeer(self._clock() + wait_s, now_ms(), contact))
         if is_behind_nat:
             self._take_relay_early(contact)
 
@@ -200,11 +215,12 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A client node's ports are often firewalled, so a client uses this local relay too. The relay is known
-                # to be reachable if a node on another machine already uses it.
+                # The relay runs on this machine, and is reachable if another machine uses it. A client node then uses
+                # it too, because the client's own ports are often firewalled.
                 if own.client and record.machine != own.machine:
                     self._perform(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
+                # Another node of this machine needs the relay, so this node, on the same network, needs it too.
                 self._shared_offsets[via.relay] = via.offset
                 self._perform(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self.known_relays and is_used:
@@ -212,7 +228,7 @@ class NatTraversal:
                 # in a large mesh most pairs of nodes exchange none.
                 self.known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
-                self.watched[via.relay] = (due, now_ms(), relay.contact)
+                self.watched[via.relay] = _ExpectedPeer(due, now_ms(), relay.contact)
 
     def tunnel_changed(self, relay: str, state: TunnelState) -> None:
         is_up = state.is_up
@@ -229,12 +245,14 @@ class NatTraversal:
         """Restart relay selection, because this node has a new incarnation, or has changed networks (``has_moved``)."""
         self.known_relays.clear()
         if has_moved:
-            self._moved_until = self._clock() + MOVED_S
+            self._moved_until = self._clock() + AFTER_MOVE_S
         for question in self.questions[:]:
             self._end(question, None)
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
         self._perform(effects)
+
+    # -- requests of other parts ---------------------------------------------------------------------------------------
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
         """Ask a member to dial this node, and call ``done`` with the result.
@@ -268,6 +286,8 @@ class NatTraversal:
         """Choose a relay on the assumption that ``contact`` cannot dial this node (see ``RelaySelector.presume``)."""
         self._perform(self._selector.presume(self._clock(), contact, relays))
 
+    # -- time ----------------------------------------------------------------------------------------------------------
+
     def next_deadline(self) -> float | None:
         if not (self.watched or self.questions):
             return None
@@ -275,8 +295,8 @@ class NatTraversal:
 
     def _deadline_of(self, question: _Question) -> float:
         if not question.dial:
-            return self._clock() + NO_ROUTE_S
-        wait_s = QUESTION_S if question.dial in self._dials.connected() else UNCONNECTED_S
+            return self._clock() + NO_ROUTE_RETRY_S
+        wait_s = ANSWER_TIMEOUT_S if question.dial in self._dials.connected() else CONNECT_TIMEOUT_S
         return question.since + wait_s * self._settings.timeout_scale
 
     def handle_timeout(self) -> None:
@@ -286,25 +306,32 @@ class NatTraversal:
             if due > now:
                 continue
             del self.watched[node_id]
-            if self._membership.heard_ms.get(node_id, 0) >= since_ms:
-                continue
-            if node_id == self._preferred_relay:
-                self._preferred_relay = ""
-                self._perform(self._selector.follow(now, contact))
-            elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
-                # One of the two nodes is slow, which explains the silence. A test would add to its work.
-                self.watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
-                continue
-            if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
-                self._unheard[node_id] = since_ms, contact
-            self._perform(self._selector.suspect_unreachable(now, contact))
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+            if not is_heard:
+                self._handle_silence(now, node_id, since_ms, contact)
 
         # Retry the questions that have had no route so far, and end those that have timed out.
         for question in self.questions[:]:
-            if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
+            if not question.dial and now - question.since < CONNECT_TIMEOUT_S * self._settings.timeout_scale:
                 self._send(question)
             elif not question.dial or self._deadline_of(question) <= now:
                 self._end(question, None)
+
+    def _handle_silence(self, now: float, node_id: str, since_ms: int, contact: Contact) -> None:
+        """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
+        is_preferred_relay = node_id == self._preferred_relay
+        if not is_preferred_relay and (self._links.is_shaking_hands(node_id) or self._lateness.defers("ask")):
+            # One of the two nodes is slow, which explains the silence. A test would add to its work.
+            deadline = now + 2 * SILENT_S * self._settings.timeout_scale
+            self.watched[node_id] = _ExpectedPeer(deadline, since_ms, contact)
+            return
+
+        if is_preferred_relay:
+            self._preferred_relay = ""
+            self._perform(self._selector.follow(now, contact))
+        if node_id in self._silent_strangers or len(self._silent_strangers) < MAX_WATCHED:
+            self._silent_strangers[node_id] = since_ms, contact
+        self._perform(self._selector.suspect_unreachable(now, contact))
 
     def reconcile(self, now: float) -> bool:
         """Update the choice of relays. If a peer's heartbeats are overdue, test whether it can dial this node.
@@ -319,10 +346,10 @@ class NatTraversal:
 
         # Keep testing the silent peers that are not members, until they are heard, join, or are forgotten.
         members = machine.view.members
-        for node_id, (since_ms, contact) in list(self._unheard.items()):
+        for node_id, (since_ms, contact) in list(self._silent_strangers.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
             if is_heard or node_id in members or node_id not in self._membership.strangers:
-                del self._unheard[node_id]
+                del self._silent_strangers[node_id]
             elif self._links.connected_route(node_id) is not None or self._selector.is_active:
                 self._suspect_unreachable(now, contact)
         if self._selector.is_active:
@@ -428,7 +455,7 @@ class NatTraversal:
                     if via:
                         self._membership.propose_through(via[-1].relay)
                     # Peers that are not members get no membership updates, so tell them about the relays directly.
-                    for _, stranger in list(self._unheard.values()):
+                    for _, stranger in list(self._silent_strangers.values()):
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():
                     self._report(effect)
@@ -438,38 +465,49 @@ class NatTraversal:
             self._handshakes.reset()
         self._membership.reconnect(is_hidden=self._selector.is_active)
 
+    # -- the incident --------------------------------------------------------------------------------------------------
+
     def _report(self, unreached: PeerCannotDial) -> None:
         """Report that a peer cannot connect to this node, with the remedy that fits the cause."""
         node_id = unreached.node_id
-        answer = unreached.answer
-        first = self._membership.record.introduction_port
-        open_ports = (
-            f"make ports {first} to {first + PORTS_PER_NODE - 1} of this machine reachable from it, with --advertise "
-            "HOST:PORT if they are forwarded"
-        )
-        if answer is None:
-            # The peer's zmesh release is too old to report whether dialling this node failed. If this node has joined a
-            # small mesh without a relay, it is probably reachable. Assume then that the peer is just busy.
-            view = self._membership.view
-            has_joined_small_mesh = view.is_small_mesh and len(view) > 1
-            if has_joined_small_mesh and not self._membership.record.via:
-                return
-            reason = (
-                f"{node_id} replies to this node, but does not connect back. It runs a version of zmesh that cannot "
-                f"reach nodes behind a NAT or a firewall: upgrade it, or {open_ports}"
-            )
-            if len(self._membership.view) == 1:
-                reason += ". To join through an up-to-date node, pass its address to --bootstrap"
-        elif unreached.relay is not None:
-            route = self._links.connected_route(unreached.relay.relay)
-            relay_first_port = None if route is None else route.port - 1
-            cause = explain_relay_failure(unreached.relay, unreached.failure, relay_first_port)
-            reason = f"{node_id} cannot connect back to this node ({answer.failure}), and {cause}"
+        if unreached.answer is not None:
+            reason = self._explain_failed_dial_back(unreached, unreached.answer.failure)
+        elif self._seems_reachable():
+            # The peer's version is too old to report a failure, and the peer is probably just busy.
+            return
         else:
-            reason = (
-                f"{node_id} cannot connect back to this node ({answer.failure}), and there is no relay that both can "
-                f"reach: start a node without --no-relay, or {open_ports}"
-            )
+            reason = self._explain_old_peer(node_id)
         if not self._is_heard(node_id):
             symptom = f"{node_id} has not connected back to this node in time"
             self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason, symptom=symptom)
+
+    def _seems_reachable(self) -> bool:
+        """Whether this node has joined a small mesh without needing a relay."""
+        view = self._membership.view
+        return view.is_small_mesh and len(view) > 1 and not self._membership.record.via
+
+    def _explain_failed_dial_back(self, unreached: PeerCannotDial, failure: str) -> str:
+        if unreached.relay is None:
+            cause = f"there is no relay that both can reach: start a node without --no-relay, or {self._port_advice()}"
+        else:
+            route = self._links.connected_route(unreached.relay.relay)
+            # A route leads to the control port, which is a node's second port.
+            relay_first_port = None if route is None else route.port - 1
+            cause = explain_relay_failure(unreached.relay, unreached.failure, relay_first_port)
+        return f"{unreached.node_id} cannot connect back to this node ({failure}), and {cause}"
+
+    def _explain_old_peer(self, node_id: str) -> str:
+        reason = (
+            f"{node_id} replies to this node, but does not connect back. It runs a version of zmesh that cannot "
+            f"reach nodes behind a NAT or a firewall: upgrade it, or {self._port_advice()}"
+        )
+        if len(self._membership.view) == 1:
+            reason += ". To join through an up-to-date node, pass its address to --bootstrap"
+        return reason
+
+    def _port_advice(self) -> str:
+        first = self._membership.record.introduction_port
+        return (
+            f"make ports {first} to {first + PORTS_PER_NODE - 1} of this machine reachable from it, with --advertise "
+            "HOST:PORT if they are forwarded"
+        )

@@ -97,6 +97,8 @@ class MeshDeadLetters:
         self._acting = asyncio.Lock()  # The journal of a stopped node can be opened only once at a time.
         plane.dispatcher.register_control(AskDeadLetters, self._handle_request)
 
+    # -- the asking node -----------------------------------------------------------------------------------------------
+
     async def ask(
         self, action: str, node_id: str, letters: list[int], timeout_s: float
     ) -> tuple[list[JournalResult], list[Unreached]]:
@@ -106,22 +108,12 @@ class MeshDeadLetters:
         Returns the results, and the nodes whose results are missing or incomplete.
         """
         own = self._runtime.node_id
-        records = [
-            record for record in self._registry.table.present_records() if not record.client or record.node_id == own
-        ]
-        # A running node answers for itself. Any other name may be that of a stopped node, so all nodes are asked.
-        records = [record for record in records if record.node_id == node_id] or records
-        share = MAX_LETTERS if node_id else min(MAX_LETTERS, MAX_LISTED // len(records))
-        try:
-            # Unlike the constructor, ``convert`` checks the limits of the fields. ``_ask`` fills in the ticket.
-            tag = AskDeadLetters.__struct_config__.tag
-            ticket = 0
-            request = convert([tag, ticket, action, node_id, letters, share], AskDeadLetters)
-        except MsgspecError as error:
-            raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
+        records = self._nodes_to_ask(node_id)
+        limit = MAX_LETTERS if node_id else min(MAX_LETTERS, MAX_LISTED // len(records))
+        request = _checked_request(action, node_id, letters, limit)
 
         answers = await query_each(
-            partial(self._ask, request, timeout_s),
+            partial(self._ask_node, request, timeout_s),
             sorted(records, key=lambda record: (record.node_id != own, record.node_id)),
             timeout_s,
             lambda record: [JournalResult(record.node_id, cause="not_asked", detail=NOT_ASKED)],
@@ -129,19 +121,24 @@ class MeshDeadLetters:
         results = [result for answer in answers for result in answer]
 
         # If there is a result for the requested node, the failures of other nodes do not matter.
-        named = [result for result in results if result.node_id == node_id]
-        failed = [
-            Unreached(result.node_id, result.cause, result.detail) for result in named or results if result.detail
-        ]
-        if named:
-            return results, failed
+        of_requested_node = [result for result in results if result.node_id == node_id]
+        if of_requested_node:
+            return results, _failures_among(of_requested_node)
         asked = [record.node_id for record in records] + [result.node_id for result in results]
-        return results, await self._propagation.unreached(asked, failed)
+        return results, await self._propagation.unreached(asked, _failures_among(results))
 
-    async def _ask(self, request: AskDeadLetters, timeout_s: float, record: NodeRecord) -> list[JournalResult]:
+    def _nodes_to_ask(self, node_id: str) -> list[NodeRecord]:
+        """Return only the node with this name if it is running. Otherwise any node may have its journal."""
+        own = self._runtime.node_id
+        present = self._registry.table.present_records()
+        records = [record for record in present if not record.client or record.node_id == own]
+        named = [record for record in records if record.node_id == node_id]
+        return named or records
+
+    async def _ask_node(self, request: AskDeadLetters, timeout_s: float, record: NodeRecord) -> list[JournalResult]:
         name = record.node_id
         if name == self._runtime.node_id:
-            return await self._act(name, request)
+            return await self._act_on_journals(name, request)
         if not record.is_revision_8:
             return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
@@ -159,44 +156,43 @@ class MeshDeadLetters:
             return msgpack.decode(b"".join(parts), type=list[JournalResult])
         return [JournalResult(name, cause="silent", detail=f"no answer within {timeout_s:g} s, but it may still act")]
 
+    # -- the answering node --------------------------------------------------------------------------------------------
+
     def _handle_request(self, reply_to: Outbox, request: AskDeadLetters) -> None:
         self._runtime.tasks.spawn(self._answer(reply_to, request))
 
     async def _answer(self, reply_to: Outbox, request: AskDeadLetters) -> None:
-        data = msgpack.encode(await self._act(reply_to.origin.node_id, request))
+        data = msgpack.encode(await self._act_on_journals(reply_to.origin.node_id, request))
         for start in range(0, len(data), PART_BYTES):
             end = start + PART_BYTES
             if reply_to.closed is None:
                 reply_to.append_control(DeadLettersPart(request.ticket, [data[start:end]], is_last=end >= len(data)))
 
-    async def _act(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
+    async def _act_on_journals(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
         """Carry out a request on each journal for which this node answers."""
         if not self._runtime.access.may(asker, Act.ADMINISTER):
             return [JournalResult(self._runtime.node_id, detail=explain_refusal(asker, Act.ADMINISTER, ""))]
         results = []
-        room = request.limit
+        room = request.limit  # This many more dead letters may be listed, from all journals together.
         async with self._acting:
             journals = await in_thread(self._journals, request.node_id)
             for name, path in journals.items():
                 try:
                     if path is None:
-                        letters, count = await self._act_here(request)
+                        letters, count = await self._act_on_own_journal(request)
                     else:
-                        letters, count = await in_thread(_act_on_file, path, request)
+                        letters, count = await in_thread(_act_on_stopped_journal, path, request)
                 except NetworkError as error:
                     results.append(JournalResult(name, detail=str(error)))
                     continue
                 if request.action == "list":
-                    listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in letters[:room]]
-                    room -= len(listed)
-                    detail = TRUNCATED_DETAIL if len(listed) < count else ""
-                    results.append(JournalResult(name, count, listed, "not_asked", detail))
-                    continue
-                if count:
-                    self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=count, outcome="done")
-                selected_count = len(request.letters or letters)
-                detail = INCOMPLETE_DETAIL if count < selected_count else ""
-                results.append(JournalResult(name, count, detail=detail))
+                    result = _listing_result(name, letters[:room], count)
+                    room -= len(result.letters)
+                else:
+                    if count:
+                        self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=count, outcome="done")
+                    result = _change_result(name, count, selected_count=len(request.letters or letters))
+                results.append(result)
         return results
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
@@ -211,7 +207,7 @@ class MeshDeadLetters:
             journals.update(self._home.idle_journals())
         return {name: path for name, path in journals.items() if wanted in ("", name)}
 
-    async def _act_here(self, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
+    async def _act_on_own_journal(self, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
         """Act on this node's journal. Return the dead letters that it had, and how many the action has covered."""
         if not self._home.journal or not self._home.journal.exists():
             return [], 0
@@ -222,8 +218,38 @@ class MeshDeadLetters:
         return letters, await act(request.letters or [dead_letter.letter for dead_letter in letters])
 
 
-def _act_on_file(path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
-    """Act on the journal of a stopped node, with a result like that of ``_act_here``. Blocks."""
+def _checked_request(action: str, node_id: str, letters: list[int], limit: int) -> AskDeadLetters:
+    """Build the request, and raise ``UsageError`` if other nodes would refuse to decode it.
+
+    msgspec checks the limits of fields only when it converts data. So the request is built from its wire form: a list
+    of the tag and the fields.
+    """
+    tag = AskDeadLetters.__struct_config__.tag
+    ticket = 0  # The ticket matches an answer to its request, and is set when the request is sent.
+    try:
+        return convert([tag, ticket, action, node_id, letters, limit], AskDeadLetters)
+    except MsgspecError as error:
+        raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
+
+
+def _listing_result(node_id: str, letters: list[DeadLetter], total: int) -> JournalResult:
+    """Build the result of "list", which is incomplete if the journal has more than these ``letters``."""
+    listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in letters]
+    detail = TRUNCATED_DETAIL if len(listed) < total else ""
+    return JournalResult(node_id, total, listed, cause="not_asked", detail=detail)
+
+
+def _change_result(node_id: str, count: int, *, selected_count: int) -> JournalResult:
+    """Build the result of "replay" or "purge", which is incomplete if it has not covered all selected dead letters."""
+    return JournalResult(node_id, count, detail=INCOMPLETE_DETAIL if count < selected_count else "")
+
+
+def _failures_among(results: list[JournalResult]) -> list[Unreached]:
+    return [Unreached(result.node_id, result.cause, result.detail) for result in results if result.detail]
+
+
+def _act_on_stopped_journal(path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
+    """Act on the journal of a stopped node, with a result like that of ``_act_on_own_journal``. Blocks."""
     # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
     if not may_have_rows(path, "dead_letters"):
         return [], 0

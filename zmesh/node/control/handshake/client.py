@@ -3,6 +3,14 @@
 In a *handshake*, this node sends its certificate and addresses. The peer answers with a ``Welcome`` that has its own,
 or with a ``Rejection``. One such attempt is a *dial*. The decisions on when to dial are made, without I/O, in
 ``zmesh/registry/protocol/handshake.py``.
+
+Even with a valid certificate, a node is refused if its name conflicts. Each conflict has a code:
+
+- "self": the node has dialled its own address.
+- "duplicate_name": another running node has the name.
+- "superseded": the mesh knows a higher *incarnation* of the name. That number grows with each start of a node.
+
+A *seed* is an address that the user has given. *Rulings* are the CA's signed decisions, such as revocations.
 """
 
 from __future__ import annotations
@@ -49,7 +57,7 @@ _Address = tuple[str, int]
 LOOPBACK = "127.0.0.1"
 # After this many hang-ups in one dial, the address is reported as belonging to another mesh. Fewer hang-ups may come
 # from a node that has just stopped.
-FAILURES_REPORTED = 3
+HANG_UPS_BEFORE_REPORT = 3
 _REFUSAL_REASONS = {
     "duplicate_name": "a running node of the mesh already has this name: choose another",
     "superseded": (
@@ -57,10 +65,12 @@ _REFUSAL_REASONS = {
         "If it has just stopped, this node retries automatically, and is admitted once the mesh notices"
     ),
 }
-HAS_ENDED = (
+# This replaces the reason for "superseded" if the node with the higher incarnation is no longer running.
+LATER_START_REASON = (
     "the mesh has a record of a later start of this node, so the clock may have been set back, or the key directory "
     "restored. The node corrects this and retries automatically; with an older version of zmesh, wait ten minutes"
 )
+# At most this many addresses are redialled after this node has raised its incarnation.
 MAX_ASKED_AGAIN = 64
 
 
@@ -114,8 +124,9 @@ class HandshakeClient:
         self._foreign: dict[str, None] = {}
         # The nodes at these addresses have refused this node's incarnation.
         self._to_ask_again: dict[tuple[str, int], None] = {}
-        # While a welcome is handled, this maps its sender's name to the verified and the encoded certificate.
-        self._verified: dict[str, tuple[VerifiedCertificate, bytes]] = {}
+        # The dialler knows no certificates. So ``_accept_welcome`` leaves the peer's certificate here, verified and
+        # encoded, and ``_succeed`` picks it up when the dialler reports the success.
+        self._certificate_by_name: dict[str, tuple[VerifiedCertificate, bytes]] = {}
         # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
         self.stalled_seeds = frozenset[str]()
         self.completed = 0
@@ -132,6 +143,8 @@ class HandshakeClient:
     def is_answering(self, node_id: str) -> bool:
         """Whether a dial to this node is connected, so that an answer may still come."""
         return not set(self._dialler.dials_to(node_id)).isdisjoint(self._dials.connected())
+
+    # -- time, and the admission delay ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by this object's clock."""
@@ -156,6 +169,8 @@ class HandshakeClient:
         for dial, address, welcome in held:
             if self._dialler.is_open(dial):
                 self._on_welcome(dial, address, welcome)
+
+    # -- dialling ------------------------------------------------------------------------------------------------------
 
     def introduce(self, contact: Contact) -> None:
         """Connect to this node at all its addresses, or through all its relays."""
@@ -197,14 +212,16 @@ class HandshakeClient:
         """Close all dials."""
         self._dials.close_all()
 
+    # -- the requests of other nodes -----------------------------------------------------------------------------------
+
     def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
         """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
         contact = request.contact
-        refusal = self._membership.machine.refuses(contact)
-        if refusal == "self":
+        conflict = self._membership.machine.refuses(contact)
+        if conflict == "self":
             return Rejection("self", "that is this node's own address")
-        if refusal:
-            return self._reject(contact, refusal)
+        if conflict:
+            return self._reject_request(contact, conflict)
         if request.rulings == self._membership.rulings.digest:
             self._add_rulings_from(contact.node_id)
         if self._admission_delay.must_wait(self._clock(), contact.node_id):
@@ -214,12 +231,20 @@ class HandshakeClient:
         self._membership.greeted_by(contact)
         return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
 
-    def _reject(self, contact: Contact, refusal: str) -> Rejection:
-        ended_in = self._membership.machine.ended_in(contact) if refusal == "superseded" else 0
-        why = HAS_ENDED if ended_in else _REFUSAL_REASONS[refusal]
-        who = f"node {contact.node_id}" if ended_in else f"a second node named {contact.node_id}"
-        self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
-        return Rejection(refusal, why, ended_in)
+    def _reject_request(self, contact: Contact, conflict: str) -> Rejection:
+        """Report a node whose name conflicts, and return the answer to its request."""
+        # If a higher incarnation has ended, the answer names it, so that the node can choose one above it.
+        ended_incarnation = self._membership.machine.ended_in(contact) if conflict == "superseded" else 0
+        if ended_incarnation:
+            who = f"node {contact.node_id}"
+            why = LATER_START_REASON
+        else:
+            who = f"a second node named {contact.node_id}"
+            why = _REFUSAL_REASONS[conflict]
+        self._incidents.report(IncidentKind(conflict), source=contact.node_id, reason=f"{who} was refused: {why}")
+        return Rejection(conflict, why, ended_incarnation)
+
+    # -- this node's request -------------------------------------------------------------------------------------------
 
     def ask_again(self) -> None:
         """Repeat the refused handshakes, because this node has a greater incarnation now."""
@@ -247,7 +272,7 @@ class HandshakeClient:
         try:
             answer = decode_answer(frame)
         except ProtocolViolation as violation:
-            self._refuse(dial, address, IncidentKind(violation.reason), str(violation))
+            self._fail_dial(dial, address, IncidentKind(violation.reason), str(violation))
             return
         if isinstance(answer, Welcome | Rejection) and answer.rulings:
             self._membership.learn_rulings(answer.rulings)
@@ -258,9 +283,9 @@ class HandshakeClient:
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_superseded(dial, address, answer)
         elif isinstance(answer, Rejection):
-            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+            self._fail_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
         else:
-            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
+            self._fail_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
     def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
         """Handle a peer that knows a higher incarnation of this node's name.
@@ -273,7 +298,7 @@ class HandshakeClient:
             self._perform(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
         else:
             # The other node may have ended just now, so the dialler treats this refusal as transient.
-            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+            self._fail_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
 
     def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
         """Verify the node that has accepted this node's handshake. Then admit it, refuse it, or hold its welcome."""
@@ -282,30 +307,41 @@ class HandshakeClient:
             verified = self._verifier.verify(welcome.certificate, now_ms())
             self.allowed.check_key(verified)
         except CertificateRefused as refusal:
-            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
+            self._fail_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
             return
-        refused = self._membership.machine.refuses(contact)
-        if welcome.digest and verified.name == contact.node_id:
-            self._add_rulings_from(contact.node_id)
+        conflict = self._membership.machine.refuses(contact)
         if verified.name != contact.node_id:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
-            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
-        elif refused == "self":
-            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
-        elif refused == "superseded" and self._has_exited(contact):
-            self._perform(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
-        elif refused:
-            self._refuse(
-                dial, address, IncidentKind(refused), f"{contact.node_id}: {_REFUSAL_REASONS[refused]}", refused
-            )
+            self._fail_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
+            return
+        # A welcome with a digest has brought all rulings that this node lacked.
+        if welcome.digest:
+            self._add_rulings_from(contact.node_id)
+
+        if conflict:
+            self._on_name_conflict(dial, address, contact, conflict)
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):
             self._held_welcomes.append((dial, address, welcome))
         else:
-            self._verified[contact.node_id] = (verified, welcome.certificate)
-            host, _ = address
-            self._perform(self._dialler.answered(self._clock(), dial, contact, host))
-            self._verified.clear()
-            self._welcomed(welcome)
+            self._accept_welcome(dial, address, welcome, verified)
+
+    def _accept_welcome(self, dial: int, address: _Address, welcome: Welcome, verified: VerifiedCertificate) -> None:
+        contact = welcome.contact
+        host, _ = address
+        self._certificate_by_name[contact.node_id] = (verified, welcome.certificate)
+        self._perform(self._dialler.answered(self._clock(), dial, contact, host))
+        self._certificate_by_name.clear()
+        self._welcomed(welcome)
+
+    def _on_name_conflict(self, dial: int, address: _Address, contact: Contact, conflict: str) -> None:
+        """End a dial whose peer has a conflicting name. The first two cases are harmless, and cause no incident."""
+        if conflict == "self":
+            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+        elif conflict == "superseded" and self._has_exited(contact):
+            self._perform(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
+        else:
+            reason = f"{contact.node_id}: {_REFUSAL_REASONS[conflict]}"
+            self._fail_dial(dial, address, IncidentKind(conflict), reason, conflict)
 
     def _has_exited(self, superseded: Contact) -> bool:
         """Whether the process has exited since it sent its welcome, which is not worth an incident.
@@ -315,7 +351,8 @@ class HandshakeClient:
         has_left = self._membership.machine.ended_in(superseded) == superseded.incarnation
         return has_left or (bool(superseded.machine) and superseded.machine == self._membership.record.machine)
 
-    def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
+    def _fail_dial(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
+        """Report a failed handshake, and end its dial. The dialler decides by ``code`` how to retry."""
         where = shown_address(*address)
         self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
         self._perform(self._dialler.rejected(self._clock(), dial, code, reason))
@@ -324,13 +361,14 @@ class HandshakeClient:
         self._perform(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
 
     def _on_failure(self, dial: int, address: tuple[str, int], failure: DialFailure) -> None:
+        """Note why a connection has failed. The dial stays open, because ZeroMQ may still connect."""
         host, _ = address
         if self._relays.path_to(host).relay:
             # The relay has lost its connection to the node.
             return
         if failure is DialFailure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
-            if self._hang_ups[dial] >= FAILURES_REPORTED:
+            if self._hang_ups[dial] >= HANG_UPS_BEFORE_REPORT:
                 where = endpoint_of(*address)
                 failure = DialFailure.FOREIGN
                 self._foreign[where] = None
@@ -368,7 +406,8 @@ class HandshakeClient:
             self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
 
     def _succeed(self, contact: Contact, host: str, port: int) -> None:
-        verified, certificate = self._verified[contact.node_id]
+        """Admit the node that has answered, with the address at which it did so as its route."""
+        verified, certificate = self._certificate_by_name[contact.node_id]
         self.stalled_seeds = frozenset()
         self.completed += 1
         # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
