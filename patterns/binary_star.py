@@ -130,7 +130,7 @@ class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
-            if self._machine.is_valid(request):
+            if self._machine.screen_request(request):
                 with self._driver.handling(request, request.address[0]):
                     frames = handler.call(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
@@ -149,7 +149,7 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
         handler = RequestHandler(handle, self._codec, raise_errors)
         while True:
             request = await self._driver.next()
-            if self._machine.is_valid(request):
+            if self._machine.screen_request(request):
                 with self._driver.handling(request, request.address[0]):
                     frames = await handler.call_async(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
@@ -223,17 +223,17 @@ class ServerStatus(NamedTuple):
 
 
 _STATUS: Final = struct.Struct(">c3Q")
-_LETTERS: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
-_STATES: Final = {letter: state for state, letter in _LETTERS.items()}
+_LETTER_BY_STATE: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
+_STATE_BY_LETTER: Final = {letter: state for state, letter in _LETTER_BY_STATE.items()}
 # A claim is a message that asks for the active role back. A formerly active server sends it when its process resumes
 # after a suspension. The message consists of the letter ``C`` and the sender's ``ServerStatus.number``.
 _CLAIM: Final = struct.Struct(">cQ")
 # Incoming tokens must be below this limit, so that incrementing them cannot overflow 64 bits.
-HIGHEST: Final = 2**62
+NUMBER_LIMIT: Final = 2**62
 
 
 def encode_status(status: ServerStatus) -> list[bytes]:
-    return [_STATUS.pack(_LETTERS[status.state], status.token, status.number, status.peer_number)]
+    return [_STATUS.pack(_LETTER_BY_STATE[status.state], status.token, status.number, status.peer_number)]
 
 
 def decode_status(frames: Frames) -> ServerStatus | None:
@@ -241,9 +241,9 @@ def decode_status(frames: Frames) -> ServerStatus | None:
     if len(frames) != 1 or len(frames[0]) != _STATUS.size:
         return None
     letter, *numbers = _STATUS.unpack(frames[0])
-    if letter not in _STATES or max(numbers) >= HIGHEST:
+    if letter not in _STATE_BY_LETTER or max(numbers) >= NUMBER_LIMIT:
         return None
-    return ServerStatus(_STATES[letter], *numbers)
+    return ServerStatus(_STATE_BY_LETTER[letter], *numbers)
 
 
 def status_sockets(
@@ -281,14 +281,15 @@ STATES: Final = StateTable(
 
 
 class _HeldWork(NamedTuple):
-    """The work of a server that has missed its heartbeats, and does not know yet whether its peer has taken over."""
+    """The requests and replies that a server holds back while it finds out whether its peer has taken over."""
 
-    # The server's fencing token at the time when it stepped down.
+    # The server had this fencing token when it stepped down. If it sees a higher one, it drops the work.
     token: int
-    # The lowest token that a request could have and still be valid at that time.
-    first_token: int
-    # Whether the peer was silent even before. Otherwise, its silence may hide a takeover behind a network partition.
-    was_alone: bool
+    # The server became active with this token. A request with a lower one is left over from an earlier active period.
+    lowest_valid_token: int
+    # Whether the peer was already silent before the suspension. If so, further silence lets the work continue.
+    # Otherwise, the silence could hide a takeover behind a network partition.
+    was_peer_silent: bool
     requests: list[BinaryStarRequest]
     replies: list[tuple[BinaryStarRequest, Frames]]
 
@@ -312,6 +313,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     A claim succeeds unless the peer has taken over. If both servers claim the role, the one that was active last gets
     it.
+
+    For example, a handler blocks the active server for 5 s, with a ``silence_s`` of 3 s. When the handler returns, the
+    server steps down, holds the reply, and sends a claim. If no client has turned to the peer meanwhile, the peer is
+    still passive. The server then becomes active again with a new token, and sends the reply.
     """
 
     def __init__(
@@ -333,18 +338,24 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._pulse = setting("pulse", pulse, Pulse())
         self._max_unanswered = waiting
         self._unanswered = 0
-        self._started_at = self.peer_heard_at = self._status_sent_at = 0.0
+        self._started_at = 0.0
+        self.peer_heard_at = 0.0
+        self._status_sent_at = 0.0
         # This is true from a suspension until the connection to the peer has been replaced.
-        self._was_suspended = False
+        self._must_reconnect = False
         self._reconnected_at = 0.0
         # These are this server's current status number, and the last one that it has received from its peer.
-        self._number = 0
-        self._peer_number = 0
+        self._status_number = 0
+        self._peer_status_number = 0
         self._has_reported_conflict = False
         self._holds_data = holds_data
+        # These three serve the recovery from a suspension: this server's claim, the peer's latest claim message, and
+        # the work that waits for the outcome.
         self._is_claiming = False
         self._last_peer_claim = b""
         self._held: _HeldWork | None = None
+
+    # -- inputs from the driver ----------------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Announce this server, and give the peer ``silence_s`` to report that it is already active."""
@@ -353,13 +364,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
-        self.token = self._number = self._next_number(now)
+        self.token = self._status_number = self._next_number(now)
         return self._send_status(now)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         effects = self.check_suspended(now)
         if socket == OWN_STATUS:
-            # The peer has just subscribed, so send it the current status.
+            # The peer has just subscribed, so send it the current status, unless ``effects`` already does that.
             return effects or self._send_status(now)
         if socket == CLIENTS:
             return [*effects, *self._receive_request(now, frames)]
@@ -369,38 +380,48 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         effects = self.check_suspended(now)
         if effects or now < self.next_deadline():
             return effects
-        if self._held is not None and self._held.was_alone:
+        if self._held is not None and self._held.was_peer_silent:
+            # The held requests are reason enough to take over, so do not wait for a new one.
             effects = self.take_over_if_silent(now)
         return [*effects, *self._send_status(now), *self._reconnect_if_due(now)]
-
-    def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """Reconnect to the peer if its heartbeats have stopped, or if this process was suspended.
-
-        The connection may be half-open, which a SUB socket does not notice by itself.
-        """
-        if not self._was_suspended and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
-            return []
-        self._was_suspended = False
-        self._reconnected_at = now
-        return [ReopenSocket(PEER_STATUS)]
 
     def next_deadline(self) -> float:
         return self._status_sent_at + self._pulse.heartbeat_s
 
+    # -- clients' requests ---------------------------------------------------------------------------------------------
+
+    def _receive_request(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
+        if not has_req_envelope(frames):
+            self.refused += 1
+            return [*reject(CLIENTS, frames, "BinaryStarServer", ClientProtocol.LAZY_PIRATE)]
+        effects = self.take_over_if_silent(now)
+        is_accepting = self.state is BinaryStarState.ACTIVE or self._held is not None
+        if not is_accepting or self._unanswered >= self._max_unanswered:
+            self.dropped += 1
+            return effects
+        self._unanswered += 1
+        body_start = frames.index(b"", 1) + 1
+        request = BinaryStarRequest(self.token, frames[:body_start], frames[body_start:])
+        if self._held is not None:
+            self._held.requests.append(request)
+            return effects
+        return [*effects, DeliverItem(request)]
+
     def take_over_if_silent(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """Become active if the peer is silent. Call this when a client's request arrives."""
+        """Become active if the peer is silent. Call this only when a client is waiting for an answer."""
         if self.state is BinaryStarState.ACTIVE or now < self.peer_heard_at + self._pulse.silence_s:
             return []
         return self._change_state(now, BinaryStarEvent.REQUEST)
 
-    def is_valid(self, request: BinaryStarRequest) -> bool:
-        """Check a request's fencing token, and return whether it is still current.
+    def screen_request(self, request: BinaryStarRequest) -> bool:
+        """Return True if the request may be served now, because the server has been active since it arrived.
 
-        If it is not, this method disposes of the request: it is held during a claim, and dropped otherwise.
+        Otherwise, the machine takes the request back from the caller. It holds the request while it claims the active
+        role, and else drops it.
         """
-        if self.state is BinaryStarState.ACTIVE and request.token >= self._number:
+        if self.state is BinaryStarState.ACTIVE and request.token >= self._status_number:
             return True
-        if self._held is not None and request.token >= self._held.first_token:
+        if self._held is not None and request.token >= self._held.lowest_valid_token:
             self._held.requests.append(request)
             return False
         self._unanswered -= 1
@@ -410,12 +431,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def reply(self, now: float, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         """Answer the client, unless the other server may have taken over while the request was handled."""
         effects = self.check_suspended(now)
-        if self._held is not None and request.token >= self._held.first_token:
+        if self._held is not None and request.token >= self._held.lowest_valid_token:
             # Copy the frames, because the handler may reuse its buffers.
             held_body = body if type(body) is ErrorReply else list(map(bytes, body))
             self._held.replies.append((request, held_body))
             return effects
-        return self._answer(request, body) if self.is_valid(request) else effects
+        may_answer = self.screen_request(request)
+        return self._answer(request, body) if may_answer else effects
 
     def _answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         self._unanswered -= 1
@@ -428,22 +450,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._unanswered -= 1
         return []
 
-    def _receive_request(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        if not has_req_envelope(frames):
-            self.refused += 1
-            return [*reject(CLIENTS, frames, "BinaryStarServer", ClientProtocol.LAZY_PIRATE)]
-        effects = self.take_over_if_silent(now)
-        is_accepting = self.state is BinaryStarState.ACTIVE or self._held is not None
-        if not is_accepting or self._unanswered >= self._max_unanswered:
-            self.dropped += 1
-            return effects
-        self._unanswered += 1
-        end = frames.index(b"", 1) + 1
-        request = BinaryStarRequest(self.token, frames[:end], frames[end:])
-        if self._held is not None:
-            self._held.requests.append(request)
-            return effects
-        return [*effects, DeliverItem(request)]
+    # -- agreeing with the peer on who is active -----------------------------------------------------------------------
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         is_claim = len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C"
@@ -455,28 +462,26 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             self.refused += 1
             return []
         self.peer_heard_at = now
-        self._peer_number = status.number
+        self._peer_status_number = status.number
 
         # The parity of a number or token tells whether the primary or the backup has issued it.
-        own_parity = self._number % 2
-        if status.number % 2 == own_parity:
+        own_parity = self._status_number % 2
+        has_same_role = status.number % 2 == own_parity
+        if has_same_role:
             return self._resolve_same_role(now, status)
 
-        are_both_claiming = self._is_claiming and self._is_claimed_by(status)
-        if are_both_claiming and max(status.token, self.token) % 2 != own_parity:
-            # The peer issued the highest token, so it was active last, and wins. A claim is valid only for the status
-            # number that it names, so taking a new number withdraws this server's claim.
-            self._is_claiming = False
-            self._number = self._next_number(now)
-            self.token = max(status.token, self.token)
-            return self._send_status(now)
+        if self._is_claiming and self._is_claimed_by(status):
+            highest_token = max(status.token, self.token)
+            was_peer_active_last = highest_token % 2 != own_parity
+            if was_peer_active_last:
+                return self._withdraw_claim(now, highest_token)
 
         event = self._event_for(status)
         if status.token > self.token:
             self.token = status.token
-            if self.state is BinaryStarState.ACTIVE and event is None:
-                # The peer was active meanwhile. Shared resources have seen its token, so this server needs a higher
-                # token.
+            stays_active = self.state is BinaryStarState.ACTIVE and event is None
+            if stays_active:
+                # Shared resources may have seen the peer's token, so this server needs a higher one.
                 self.token = self._next_number(now)
         return self._change_state(now, event) if event is not None else []
 
@@ -485,7 +490,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if peer.state is BinaryStarState.ACTIVE:
             is_superseded = self.state is BinaryStarState.ACTIVE and peer.token > self.token
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_superseded else None
-        if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
+        if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._status_number:
             # An active server stays active. An inactive server must not take over because of a stale heartbeat. A
             # heartbeat is stale if it does not echo this server's current status number.
             return None
@@ -499,8 +504,100 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             gets_role = self.state is BinaryStarState.PASSIVE
         return BinaryStarEvent.PEER_YIELDS if gets_role else None
 
+    def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
+        self.state = STATES.after(self.state, event)
+        self._is_claiming = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
+        self._status_number = self._next_number(now)
+        released = self._release_held(event)
+        if self.state is BinaryStarState.ACTIVE:
+            self.token = self._status_number
+        return [*self._send_status(now), *released]
+
+    def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
+        self._status_sent_at = now
+        status = ServerStatus(self.state, self.token, self._status_number, self._peer_status_number)
+        # A claim to the active role is a separate message, because older versions reject a status with extra fields.
+        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._status_number)])] if self._is_claiming else []
+        return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
+
+    def _next_number(self, now: float) -> int:
+        """Return a number above all numbers seen so far: even on the primary, and odd on the backup."""
+        elapsed_ms = int((now - self._started_at) * 1000)
+        number = max(self._started_at_ms + elapsed_ms, self._status_number + 1, self.token + 1)
+        parity = 0 if self._is_primary else 1
+        return number if number % 2 == parity else number + 1
+
+    def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
+        """Reconnect to the peer if its heartbeats have stopped, or if this process was suspended.
+
+        The connection may be half-open, which a SUB socket does not notice by itself.
+        """
+        if not self._must_reconnect and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
+            return []
+        self._must_reconnect = False
+        self._reconnected_at = now
+        return [ReopenSocket(PEER_STATUS)]
+
+    # -- recovering from a suspension ----------------------------------------------------------------------------------
+
+    def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
+        """Check whether this process was suspended or blocked, so that it sent no heartbeat for ``silence_s``.
+
+        If so, an active server steps down, because the peer may have taken over.
+        """
+        if now < self._status_sent_at + self._pulse.silence_s:
+            return []
+        was_peer_silent = self._status_sent_at >= self.peer_heard_at + self._pulse.silence_s
+        self.peer_heard_at = now
+        self._must_reconnect = True
+        if self.state is BinaryStarState.ACTIVE:
+            if self._unanswered:
+                self._held = _HeldWork(self.token, self._status_number, was_peer_silent, requests=[], replies=[])
+            return self._change_state(now, BinaryStarEvent.SUSPENDED)
+        # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
+        # They echo the old number, which marks them as stale.
+        self._status_number = self._next_number(now)
+        return self._send_status(now)
+
     def _is_claimed_by(self, peer: ServerStatus) -> bool:
+        """Whether the peer claims the active role. A claim counts only for the status number that it names."""
         return self._last_peer_claim == _CLAIM.pack(b"C", peer.number)
+
+    def _withdraw_claim(self, now: float, highest_token: int) -> list[Effect[BinaryStarRequest]]:
+        """Leave the active role to the peer. A new status number makes the claims that were already sent invalid."""
+        self._is_claiming = False
+        self._status_number = self._next_number(now)
+        self.token = highest_token
+        return self._send_status(now)
+
+    def _release_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
+        """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
+        held = self._held
+        if held is None or event is BinaryStarEvent.SUSPENDED:
+            return []
+
+        # The work may continue if the peer has left the role to this server, or has been silent all along.
+        may_continue = event is BinaryStarEvent.PEER_YIELDS or (
+            event is BinaryStarEvent.REQUEST and held.was_peer_silent
+        )
+        has_seen_newer_token = self.token != held.token
+        if not may_continue or has_seen_newer_token:
+            self._drop_held()
+            return []
+        self._held = None
+        replies = [effect for request, body in held.replies for effect in self._answer(request, body)]
+        # The held requests have not reached the handler yet, so they get the token of the new active period.
+        requests = [DeliverItem(request._replace(token=self._status_number)) for request in held.requests]
+        return [*replies, *requests]
+
+    def _drop_held(self) -> None:
+        if self._held is not None:
+            count = len(self._held.requests) + len(self._held.replies)
+            self._unanswered -= count
+            self.dropped += count
+            self._held = None
+
+    # -- two primaries, or two backups ---------------------------------------------------------------------------------
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
         """Handle the misconfiguration in which both servers have the same ``is_primary``.
@@ -520,65 +617,3 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             f"both Binary Star servers were started with is_primary={self._is_primary}: restart this server with "
             f"is_primary={not self._is_primary}"
         )
-
-    def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """Check whether this process was suspended or blocked, so that it sent no heartbeat for ``silence_s``.
-
-        If so, an active server steps down, because the peer may have taken over.
-        """
-        if now < self._status_sent_at + self._pulse.silence_s:
-            return []
-        was_alone = self._status_sent_at >= self.peer_heard_at + self._pulse.silence_s
-        self.peer_heard_at = now
-        self._was_suspended = True
-        if self.state is BinaryStarState.ACTIVE:
-            if self._unanswered:
-                self._held = _HeldWork(self.token, self._number, was_alone, [], [])
-            return self._change_state(now, BinaryStarEvent.SUSPENDED)
-        # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
-        # They echo the old number, which marks them as stale.
-        self._number = self._next_number(now)
-        return self._send_status(now)
-
-    def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
-        self.state = STATES.after(self.state, event)
-        self._is_claiming = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
-        self._number = self._next_number(now)
-        released = self._release_held(event)
-        if self.state is BinaryStarState.ACTIVE:
-            self.token = self._number
-        return [*self._send_status(now), *released]
-
-    def _drop_held(self) -> None:
-        if self._held is not None:
-            count = len(self._held.requests) + len(self._held.replies)
-            self._unanswered -= count
-            self.dropped += count
-            self._held = None
-
-    def _release_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
-        """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
-        held = self._held
-        if held is None or event is BinaryStarEvent.SUSPENDED:
-            return []
-        may_continue = event is BinaryStarEvent.PEER_YIELDS or (event is BinaryStarEvent.REQUEST and held.was_alone)
-        if not may_continue or self.token != held.token:
-            self._drop_held()
-            return []
-        self._held = None
-        replies = [effect for request, body in held.replies for effect in self._answer(request, body)]
-        return [*replies, *(DeliverItem(request._replace(token=self._number)) for request in held.requests)]
-
-    def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        self._status_sent_at = now
-        status = ServerStatus(self.state, self.token, self._number, self._peer_number)
-        # A claim to the active role is a separate message, because older versions reject a status with extra fields.
-        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._is_claiming else []
-        return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
-
-    def _next_number(self, now: float) -> int:
-        """Return a number above all numbers seen so far: even on the primary, and odd on the backup."""
-        elapsed_ms = int((now - self._started_at) * 1000)
-        number = max(self._started_at_ms + elapsed_ms, self._number + 1, self.token + 1)
-        parity = 0 if self._is_primary else 1
-        return number if number % 2 == parity else number + 1

@@ -20,12 +20,13 @@ import zmq
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
-from zmesh.patterns.lazy_pirate import MultiplexedRequest, ServerConnection, delayed_requests, outcome_of
+from zmesh.patterns.lazy_pirate import outcome_of
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
+from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
     DeliverItem,
@@ -266,12 +267,16 @@ class _OpenRequest(MultiplexedRequest):
 
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
         super().__init__(ticket, frames, tries)
-        self.asked: dict[str, None] = {}  # These servers are working on the current attempt.
-        self.tried: dict[str, None] = {}  # These servers have already been sent the request.
-        self.silent: dict[str, None] = {}  # These servers fell silent during the current attempt, and may be busy.
-        self.mismatched: dict[str, None] = {}  # These servers belong to another pattern.
-        # This is true if the request's last server has fallen silent, or belongs to another pattern.
-        self.has_lost_server = False
+        # The current attempt waits for the replies of these servers. While this is empty, the request needs a server.
+        self.awaited_servers: dict[str, None] = {}
+        # An awaited server moves here when it stops answering pings. It moves back if it was only busy.
+        self.silent_servers: dict[str, None] = {}
+        # A retry avoids these servers, which have had the request already, until no other one is left.
+        self.tried_servers: dict[str, None] = {}
+        # These servers have replied that they belong to another pattern, and never get the request again.
+        self.mismatched_servers: dict[str, None] = {}
+        # The last awaited server was silent or mismatched, so an untried one gets the request even beyond ``tries``.
+        self.needs_failover = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
         self.failure: ReportError | None = None
 
@@ -283,6 +288,10 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     connection while a reply may still arrive.
 
     A request is sent at most ``tries`` times, except that it always moves from a silent server to an untried one.
+    For example, a request goes to server A, which then answers no pings for ``silence_s``. The client sends the request
+    to B as well, without waiting for the timeout, and returns whichever reply comes first.
+
+    Each server has its own socket, whose name is the server's endpoint.
     """
 
     wants_health = True
@@ -306,34 +315,79 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self._tries = tries
         self._at_once = at_once
         self._pulse = setting("pulse", pulse, Pulse())
-        # Requests are keyed by number, and ordered by retry time.
+        # Requests are keyed by their ids, and ordered by retry time.
         self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()
         self._last_number = 0
         self._ping_at = 0.0
 
-    def present(self) -> list[str]:
-        """Return the endpoints of the reachable servers, in order of preference."""
-        return [endpoint for endpoint, server in self._servers.items() if server.state is FreelanceServerState.PRESENT]
-
-    def start(self, now: float) -> list[Effect[list[bytes]]]:
-        """Ping all servers."""
-        self._ping_at = now + self._pulse.heartbeat_s
-        for server in self._servers.values():
-            if server.pinged_at is None:
-                server.pinged_at = now
-        return [SendMessage(endpoint, [PING]) for endpoint in self._servers]
+    # -- sending requests ----------------------------------------------------------------------------------------------
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._last_number += 1
         # The server echoes this correlation id. Its prefix says that this client understands error replies.
-        number = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
-        request = self._requests[number] = _OpenRequest(ticket, frames, self._tries)
-        return self._begin_attempt(now, number, request)
+        request_id = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
+        request = self._requests[request_id] = _OpenRequest(ticket, frames, self._tries)
+        return self._begin_attempt(now, request_id, request)
+
+    def _begin_attempt(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
+        request.begin_attempt(now, self._timeout_s)
+        self._requests.move_to_end(request_id)
+        request.awaited_servers = {}
+        request.silent_servers = {}
+        return self._send(now, request_id, request)
+
+    def _send(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
+        """Send the request, preferably to untried servers. If no server is reachable, the request stays queued."""
+        present = self.present()
+        if request.mismatched_servers:
+            present = [endpoint for endpoint in present if endpoint not in request.mismatched_servers]
+        untried = present
+        if request.tried_servers:
+            untried = [endpoint for endpoint in present if endpoint not in request.tried_servers]
+
+        can_fail_over = request.needs_failover and untried
+        may_send = len(request.transmissions) < self._tries or can_fail_over
+        if not present or not may_send:
+            return []
+
+        if untried:
+            chosen = untried[: self._at_once]
+        else:
+            # Every reachable server has been tried, so start again with the preferred ones.
+            request.tried_servers.clear()
+            chosen = present[: self._at_once]
+            if all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in chosen):
+                # Keep waiting for them. A second copy would only run after the first, and delay the next request.
+                request.awaited_servers = dict.fromkeys(chosen)
+                request.tried_servers |= request.awaited_servers
+                return []
+
+        request.needs_failover = False
+        request.transmissions.append(dict.fromkeys(chosen, now))
+        request.awaited_servers = dict.fromkeys(chosen)
+        request.uploaded_bytes.clear()
+        request.tried_servers |= request.awaited_servers
+        return [SendMessage(endpoint, [request_id, *request.frames]) for endpoint in chosen]
+
+    def _is_busy_with(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
+        """Whether a server has the request, and is too busy to answer pings."""
+        is_busy = server.pinged_at is not None and now >= server.pinged_at + self._pulse.heartbeat_s
+        return is_busy and server.connection.expects_reply(request)
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        """Put aside a request that did not fit into a server's send queue. ``receive`` sends it later."""
+        request = self._requests.get(frames[0])
+        if request is not None:
+            request.awaited_servers.pop(socket, None)
+            self._servers[socket].connection.defer(frames[0], request)
+        return []
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
-            del self._requests[number]
+        for request_id in [request_id for request_id, request in self._requests.items() if request.ticket == ticket]:
+            del self._requests[request_id]
         return []
+
+    # -- receiving replies ---------------------------------------------------------------------------------------------
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         """Handle a pong or a reply. Either one shows that the server is alive, so waiting requests can be sent."""
@@ -342,30 +396,16 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         is_pong = len(frames) == 1 and frames[0] == PONG
         effects = [] if is_pong else self._receive_reply(now, socket, frames)
         if server.state is FreelanceServerState.ABSENT:
-            server.state = STATES.after(server.state, FreelanceServerEvent.ANSWERS)
-            server.silent_since = None
-            for number, request in self._requests.items():
-                if socket in request.silent and server.connection.expects_reply(request):
-                    # The server was only busy, and still has this request.
-                    request.asked[socket] = None
-                elif not request.asked:
-                    effects += self._send(now, number, request)
+            effects += self._handle_reachable_server(now, socket, server)
         elif server.connection.overflow:
             # The socket's send queue was full, and may have room again.
-            for number in server.connection.take_deferred(self._requests):
-                if not self._requests[number].asked:
-                    effects += self._send(now, number, self._requests[number])
+            for request_id in server.connection.take_deferred(self._requests):
+                if not self._requests[request_id].awaited_servers:
+                    effects += self._send(now, request_id, self._requests[request_id])
         return effects
 
-    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
-        request = self._requests.get(frames[0])
-        if request is not None:
-            request.asked.pop(socket, None)
-            self._servers[socket].connection.defer(frames[0], request)
-        return []
-
     def _receive_reply(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
-        """Finish the request that a reply belongs to. An error finishes it only if no other server may succeed."""
+        """Finish the request that a reply belongs to. The reply's first frame is the request's id."""
         request = self._requests.get(frames[0]) if len(frames) > 1 else None
         if request is None:
             self.refused += 1
@@ -375,78 +415,137 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             server.answered_sent_at = request.sent_at
         outcome = outcome_of(list(frames[1:]), request.ticket)
         if type(outcome) is ReportError:
-            request.asked.pop(socket, None)
-            request.silent.pop(socket, None)
-            request.failure = outcome
-            if isinstance(outcome.error, HandlerFailed) and outcome.error.error_type == WRONG_PATTERN:
-                request.mismatched[socket] = None
-                if not request.asked and len(request.mismatched) < len(self._servers):
-                    request.has_lost_server = True
-                    return self._send(now, frames[0], request)
-            if request.asked:
-                # Hold the error back, because another server may still succeed.
-                return []
+            return self._receive_error(now, socket, frames[0], outcome)
         del self._requests[frames[0]]
         return [outcome]
 
-    def update_health(self, socket: str, health: ConnectionHealth) -> None:
-        self._servers[socket].connection.health = health
+    def _receive_error(
+        self, now: float, endpoint: str, request_id: bytes, failure: ReportError
+    ) -> list[Effect[list[bytes]]]:
+        """Handle one server's error reply. The request fails only if no other server may still succeed."""
+        request = self._requests[request_id]
+        request.awaited_servers.pop(endpoint, None)
+        request.silent_servers.pop(endpoint, None)
+        request.failure = failure
+        is_wrong_pattern = isinstance(failure.error, HandlerFailed) and failure.error.error_type == WRONG_PATTERN
+        if is_wrong_pattern:
+            request.mismatched_servers[endpoint] = None
 
-    def progress(self, now: float, progress: Progress) -> None:
-        """Postpone the timeouts of requests and pings that are queued behind a large message."""
-        server = self._servers[progress.socket]
-        asked = {
-            number: request
-            for number, request in self._requests.items()
-            if progress.socket in request.asked or progress.socket in request.silent
-        }
-        delayed = delayed_requests(asked, progress, server.answered_sent_at)
-        if delayed or progress.received_bytes:
-            server.pinged_at = None
-        for number in delayed:
-            self._requests[number].retry_at = now + self._timeout_s
-            self._requests.move_to_end(number)
+        if request.awaited_servers:
+            return []
+        if is_wrong_pattern and len(request.mismatched_servers) < len(self._servers):
+            request.needs_failover = True
+            return self._send(now, request_id, request)
+        del self._requests[request_id]
+        return [failure]
+
+    # -- timeouts ------------------------------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
+        """Look for silent servers when the next pings are due. Then retry or fail the requests that have timed out."""
         effects: list[Effect[list[bytes]]] = []
         if now >= self._ping_at:
             for endpoint, server in self._servers.items():
                 if server.pinged_at is not None and now >= server.pinged_at + self._pulse.silence_s:
                     effects += self._handle_silent_server(now, endpoint, server)
             effects += self.start(now)
+
         while self._requests:
-            number, request = next(iter(self._requests.items()))
+            request_id, request = next(iter(self._requests.items()))
             if request.retry_at > now:
                 break
             if request.tries_left:
-                effects += self._begin_attempt(now, number, request)
+                effects += self._begin_attempt(now, request_id, request)
             else:
-                effects += [self._give_up(number, request)]
+                effects += [self._give_up(request_id, request)]
         return effects
 
     def next_deadline(self) -> float | None:
         first = next(iter(self._requests.values()), None)
         return self._ping_at if first is None else min(self._ping_at, first.retry_at)
 
+    def progress(self, now: float, progress: Progress) -> None:
+        """Postpone the timeouts of requests and pings that are queued behind a large message."""
+        server = self._servers[progress.socket]
+        asked = {
+            request_id: request
+            for request_id, request in self._requests.items()
+            if progress.socket in request.awaited_servers or progress.socket in request.silent_servers
+        }
+        delayed = delayed_requests(asked, progress, server.answered_sent_at)
+        if delayed or progress.received_bytes:
+            server.pinged_at = None
+        for request_id in delayed:
+            self._requests[request_id].retry_at = now + self._timeout_s
+            self._requests.move_to_end(request_id)
+
+    def _give_up(self, request_id: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
+        del self._requests[request_id]
+        if request.failure is not None:
+            return request.failure
+        reachability = f"{len(self.present())} of {len(self._servers)} servers are reachable"
+        if not request.tried_servers and any(server.connection.is_alive for server in self._servers.values()):
+            reachability += " (one is connected but ignores pings: if it is a REP socket, use LazyPirateClient)"
+        error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {reachability}")
+        return ReportError(error, request.ticket)
+
+    # -- which servers are reachable -----------------------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect[list[bytes]]]:
+        """Ping all servers. ``handle_timeout`` calls this again for each further round of pings."""
+        self._ping_at = now + self._pulse.heartbeat_s
+        for server in self._servers.values():
+            if server.pinged_at is None:
+                server.pinged_at = now
+        return [SendMessage(endpoint, [PING]) for endpoint in self._servers]
+
+    def present(self) -> list[str]:
+        """Return the endpoints of the reachable servers, in order of preference."""
+        return [endpoint for endpoint, server in self._servers.items() if server.state is FreelanceServerState.PRESENT]
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._servers[socket].connection.health = health
+
+    def _handle_reachable_server(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
+        """Mark an absent server as present, and send the requests that have been waiting for a server."""
+        server.state = STATES.after(server.state, FreelanceServerEvent.ANSWERS)
+        server.silent_since = None
+        effects: list[Effect[list[bytes]]] = []
+        for request_id, request in self._requests.items():
+            if endpoint in request.silent_servers and server.connection.expects_reply(request):
+                # The server was only busy, and still has this request.
+                request.awaited_servers[endpoint] = None
+            elif not request.awaited_servers:
+                effects += self._send(now, request_id, request)
+        return effects
+
     def _handle_silent_server(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
-        """Handle a silent server. This repeats at each ping until the server answers or its socket is reopened."""
+        """Reconnect to a silent server if that harms no request, and send its requests to other servers.
+
+        The machine calls this at each round of pings, until the server answers or its socket is reopened.
+        """
         server.state = STATES.after(server.state, FreelanceServerEvent.SILENT)
         if server.silent_since is None:
             server.silent_since = now
+
         effects: list[Effect[list[bytes]]] = []
+        # Reopening clears the list of requests that did not fit into the send queue, so copy it first.
         deferred = set(server.connection.overflow)
         if not self._needs_connection(server.connection, now - server.silent_since):
             server.pinged_at = None
             server.silent_since = None
             effects.append(server.connection.reopen(now, self._requests.values()))
-        for number, request in self._requests.items():
-            waits_for_this_server = endpoint in request.asked or endpoint in request.silent or number in deferred
+
+        for request_id, request in self._requests.items():
+            waits_for_this_server = (
+                endpoint in request.awaited_servers or endpoint in request.silent_servers or request_id in deferred
+            )
             if waits_for_this_server:
-                request.asked.pop(endpoint, None)
-                request.silent[endpoint] = None
-                if not request.asked:
-                    request.has_lost_server = True
-                    effects += self._send(now, number, request)
+                request.awaited_servers.pop(endpoint, None)
+                request.silent_servers[endpoint] = None
+                if not request.awaited_servers:
+                    request.needs_failover = True
+                    effects += self._send(now, request_id, request)
         return effects
 
     def _needs_connection(self, connection: ServerConnection, absent_s: float) -> bool:
@@ -456,63 +555,13 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         for request in self._requests.values():
             if connection.expects_reply(request):
                 return True
-            # A request that cannot be repeated can only wait for the end of an outage.
+            # This request may not be sent again, so its only chance is that this connection recovers.
             if len(request.transmissions) >= self._tries and connection.has_sent(request):
                 return True
-            # A server that is busy with other clients will answer the pings on this connection first.
-            if not request.asked and connection.is_alive and absent_s < self._tries * self._timeout_s:
+            # This request needs a server. If this one is only busy, it answers the pings that it has queued first.
+            if not request.awaited_servers and connection.is_alive and absent_s < self._tries * self._timeout_s:
                 return True
         return False
-
-    def _is_busy_with(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
-        """Whether a server has the request, and is too busy to answer pings."""
-        is_busy = server.pinged_at is not None and now >= server.pinged_at + self._pulse.heartbeat_s
-        return is_busy and server.connection.expects_reply(request)
-
-    def _begin_attempt(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        request.begin_attempt(now, self._timeout_s)
-        self._requests.move_to_end(number)
-        request.asked = {}
-        request.silent = {}
-        return self._send(now, number, request)
-
-    def _send(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        """Send the request, preferably to untried servers. If no server is reachable, the request stays queued."""
-        present = self.present()
-        if request.mismatched:
-            present = [endpoint for endpoint in present if endpoint not in request.mismatched]
-        untried = [endpoint for endpoint in present if endpoint not in request.tried] if request.tried else present
-        can_fail_over = request.has_lost_server and untried
-        may_send = len(request.transmissions) < self._tries or can_fail_over
-        if not present or not may_send:
-            return []
-
-        if not untried:
-            # Every reachable server has been tried, so begin another round.
-            request.tried.clear()
-        chosen = (untried or present)[: self._at_once]
-        if not untried and all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in chosen):
-            # A copy would only run after the original, and delay the next request.
-            request.asked = dict.fromkeys(chosen)
-            request.tried |= request.asked
-            return []
-
-        request.has_lost_server = False
-        request.transmissions.append(dict.fromkeys(chosen, now))
-        request.asked = dict.fromkeys(chosen)
-        request.uploaded_bytes.clear()
-        request.tried |= request.asked
-        return [SendMessage(endpoint, [number, *request.frames]) for endpoint in chosen]
-
-    def _give_up(self, number: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
-        del self._requests[number]
-        if request.failure is not None:
-            return request.failure
-        present = f"{len(self.present())} of {len(self._servers)} servers are reachable"
-        if not request.tried and any(server.connection.is_alive for server in self._servers.values()):
-            present += " (one is connected but ignores pings: if it is a REP socket, use LazyPirateClient)"
-        error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {present}")
-        return ReportError(error, request.ticket)
 
 
 # -- the server's machine ----------------------------------------------------------------------------------------------

@@ -15,15 +15,9 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.patterns.gap_detection import (
-    HEARTBEAT,
-    HEARTBEAT_S,
-    KEPT_BYTES,
-    PRIVATE,
-    SUBSCRIBERS,
-    NumberedPublisherMachine,
-    publisher_socket,
-)
+from zmesh.patterns.gap_detection.handles import publisher_socket
+from zmesh.patterns.gap_detection.messages import HEARTBEAT, PRIVATE, SUBSCRIBERS
+from zmesh.patterns.gap_detection.publisher_machine import HEARTBEAT_S, KEPT_BYTES, NumberedPublisherMachine
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Listener
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine

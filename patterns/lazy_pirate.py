@@ -2,17 +2,12 @@
 
 After each timeout, the client retries on a new connection, until its attempts are used up. The server needs no changes.
 (P. Hintjens, The ZeroMQ Guide, chapter 4, "Client-Side Reliability".)
-
-This module also has the retry bookkeeping for clients with many requests in flight: ``MultiplexedRequest``,
-``ServerConnection`` and ``delayed_requests``. The shared client and Freelance use those.
 """
 
 from __future__ import annotations
 
 import enum
-import math
-from collections import OrderedDict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import zmq
@@ -24,7 +19,6 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
 from zmesh.patterns.machine.protocol import (
-    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
@@ -132,121 +126,7 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
             return self._codec.decode(await self._driver.ask(self._machine.request, request))
 
 
-class MultiplexedRequest:
-    """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
-
-    __slots__ = ("frames", "retry_at", "sent_at", "ticket", "transmissions", "tries_left", "uploaded_bytes")
-
-    def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
-        self.ticket = ticket
-        self.frames = frames
-        self.tries_left = tries
-        self.sent_at = 0.0
-        self.retry_at = 0.0
-        # The number of bytes of the current attempt that are known to have been sent, by socket name.
-        self.uploaded_bytes: dict[str, int] = {}
-        # Each entry stands for one time that the request was sent, and maps the sockets that were used to that time.
-        # Reconnects and failovers send a request between its timeouts, and count towards ``tries`` too.
-        self.transmissions: list[dict[str, float]] = []
-
-    def begin_attempt(self, now: float, timeout_s: float) -> None:
-        self.tries_left -= 1
-        self.sent_at = now
-        self.retry_at = now + timeout_s
-        self.uploaded_bytes.clear()
-
-
-class ServerConnection:
-    """A client's connection to one server, which several requests share.
-
-    Reopening a socket loses all replies that are still to come on it. This class compares the send times of requests
-    with the lifetime of the connection, to tell which replies those are. It also lists the requests that did not fit
-    into the socket's send queue.
-    """
-
-    def __init__(self, socket: str) -> None:
-        self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
-        self._socket = socket
-        self._opened_at = -math.inf
-        # These are the ids of requests that did not fit into the socket's queue. Some may have finished since.
-        self.overflow: OrderedDict[bytes, None] = OrderedDict()
-
-    @property
-    def is_alive(self) -> bool:
-        return self.health.is_established and not self.health.is_unreachable
-
-    def has_sent(self, request: MultiplexedRequest) -> bool:
-        """Whether the request was sent since the socket was last opened."""
-        return any(
-            self._socket in send_times and send_times[self._socket] >= self._opened_at
-            for send_times in request.transmissions
-        )
-
-    def expects_reply(self, request: MultiplexedRequest) -> bool:
-        """Whether the request was sent on a connection that still works."""
-        return self.is_alive and any(map(self._is_current, request.transmissions))
-
-    def defer(self, number: bytes, request: MultiplexedRequest) -> None:
-        """Take back the request's last transmission, because the socket's queue was full."""
-        if request.transmissions:
-            request.transmissions[-1].pop(self._socket, None)
-        request.transmissions = [send_times for send_times in request.transmissions if send_times]
-        self.overflow[number] = None
-
-    def take_deferred(self, pending: Container[bytes]) -> list[bytes]:
-        """Return the requests to send after a reply. Two per reply refill the queue even if some sends fail."""
-        numbers: list[bytes] = []
-        while self.overflow and len(numbers) < 2:
-            number, _ = self.overflow.popitem(last=False)
-            if number in pending:
-                numbers.append(number)
-        return numbers
-
-    def reopen(self, now: float, requests: Iterable[MultiplexedRequest]) -> ReopenSocket:
-        """Reopen the socket. A transmission that was still waiting for a connection no longer counts."""
-        if not self.health.is_established:
-            for request in requests:
-                for transmission in filter(self._is_current, request.transmissions):
-                    del transmission[self._socket]
-                request.transmissions = [send_times for send_times in request.transmissions if send_times]
-        self._opened_at = now
-        self.overflow.clear()
-        return ReopenSocket(self._socket)
-
-    def _is_current(self, transmission: Mapping[str, float]) -> bool:
-        """Whether a transmission used this socket after it was last opened, and after its last lost connection."""
-        sent_at = transmission.get(self._socket)
-        if sent_at is None:
-            return False
-        return sent_at >= self._opened_at and sent_at > self.health.ended_at
-
-
-def delayed_requests(
-    requests: Mapping[bytes, MultiplexedRequest], progress: Progress, answered_sent_at: float
-) -> list[bytes]:
-    """Return the ids of the requests that a large message is delaying. Their timeouts should be postponed.
-
-    ``requests`` must be in sending order. A request that is still uploading is delayed, and so are all later requests.
-
-    A download in progress may be the reply to any recent request, so it delays all requests sent since
-    ``answered_sent_at``. That is when the newest answered request was sent. Older requests are left to time out,
-    because the server seems to have skipped them.
-    """
-    delayed = []
-    unassigned_bytes = progress.sent_bytes
-    is_behind_upload = False
-    for number, request in requests.items():
-        # Attribute the sent bytes to the requests in order, up to the size of each.
-        if unassigned_bytes:
-            uploaded_bytes = request.uploaded_bytes.get(progress.socket, 0)
-            share = min(unassigned_bytes, sum(map(len, request.frames)) - uploaded_bytes)
-            request.uploaded_bytes[progress.socket] = uploaded_bytes + share
-            unassigned_bytes -= share
-            is_behind_upload |= share > 0
-        may_be_downloading = progress.received_bytes and request.sent_at >= answered_sent_at
-        if is_behind_upload or may_be_downloading:
-            delayed.append(number)
-    return delayed
+# -- the client's machine ----------------------------------------------------------------------------------------------
 
 
 class LazyPirateState(enum.Enum):
@@ -257,6 +137,8 @@ class LazyPirateState(enum.Enum):
 
 
 class LazyPirateEvent(enum.Enum):
+    """Each value reads "event / action", and labels an arrow of the state diagram in the documentation."""
+
     REQUEST = "request / send it"
     ANSWER = "answer / deliver it"
     TIMEOUT = "timeout / reopen, send it again"
@@ -309,10 +191,12 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._is_numbered = is_numbered
         self._servers = tuple(servers)  # The current server comes first.
         self._number = 0
-        self._ticket = 0
+        self._ticket = 0  # The ticket identifies the user's call that waits for the reply.
         self._message: Frames = ()
         self._tries_left = 0
         self._deadline: float | None = None
+
+    # -- a request and its retries -------------------------------------------------------------------------------------
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
@@ -323,11 +207,15 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._tries_left = self._tries
         return self._begin_attempt(now)
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        if self.state is LazyPirateState.IDLE or ticket != self._ticket:
-            return []
-        self._change_state(LazyPirateEvent.CANCEL)
-        return [ReopenSocket(self._servers[0])]
+    def check_idle(self) -> None:
+        """Raise ``UsageError`` while a request is waiting for its answer."""
+        if self.state is not LazyPirateState.IDLE:
+            raise UsageError(ONE_AT_A_TIME)
+
+    def _begin_attempt(self, now: float) -> list[Effect[list[bytes]]]:
+        self._tries_left -= 1
+        self._deadline = now + self._timeout_s
+        return [SendMessage(self._servers[0], self._message)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         envelope = self._answer_envelope()
@@ -339,6 +227,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         return [outcome_of(list(frames[len(envelope) :]), self._ticket)]
 
     def progress(self, now: float, progress: Progress) -> None:
+        """Restart the timeout, because a large request or reply is still in transit."""
         if self._deadline is not None and progress.socket == self._servers[0]:
             self._deadline = now + self._timeout_s
 
@@ -358,17 +247,26 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
     def next_deadline(self) -> float | None:
         return self._deadline
 
-    def check_idle(self) -> None:
-        """Raise ``UsageError`` while a request is waiting for its answer."""
-        if self.state is not LazyPirateState.IDLE:
-            raise UsageError(ONE_AT_A_TIME)
+    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
+        if self.state is LazyPirateState.IDLE or ticket != self._ticket:
+            return []
+        self._change_state(LazyPirateEvent.CANCEL)
+        return [ReopenSocket(self._servers[0])]
+
+    def _change_state(self, event: LazyPirateEvent) -> None:
+        self.state = STATES.after(self.state, event)
+        if self.state is LazyPirateState.IDLE:
+            self._deadline = None
+            self._message = ()
+
+    # -- for Majordomo's client, which is a subclass -------------------------------------------------------------------
 
     def timeout_explanation(self) -> str:
         """Return the explanation that ends the message of a ``RequestTimeout``."""
         return "the server may or may not have processed the request"
 
     def expect_next_part(self, now: float) -> bool:
-        """Restart the timeout and disable retries, because part of the reply has arrived.
+        """Restart the timeout and disable retries, because one part of a streamed reply has arrived.
 
         Returns False if no request is pending.
         """
@@ -378,19 +276,10 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._deadline = now + self._timeout_s
         return True
 
-    def _begin_attempt(self, now: float) -> list[Effect[list[bytes]]]:
-        self._tries_left -= 1
-        self._deadline = now + self._timeout_s
-        return [SendMessage(self._servers[0], self._message)]
-
-    def _change_state(self, event: LazyPirateEvent) -> None:
-        self.state = STATES.after(self.state, event)
-        if self.state is LazyPirateState.IDLE:
-            self._deadline = None
-            self._message = ()
-
     def _request_envelope(self) -> tuple[bytes, ...]:
+        """Return the frames that precede the body of the current request."""
         return (self._number.to_bytes(4, "big"), b"") if self._is_numbered else (b"",)
 
     def _answer_envelope(self) -> tuple[bytes, ...]:
+        """Return the frames with which the reply must begin. A REP socket echoes those of the request."""
         return self._request_envelope()

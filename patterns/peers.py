@@ -30,6 +30,8 @@ from zmesh.patterns.machine.sockets import Socket
 TIMEOUT_S: Final = 10.0
 # The asyncio classes check for new peers at this interval. The blocking classes wait on the socket instead.
 POLL_INTERVAL_S: Final = 0.005
+# The poll timeout is capped, because it must fit into a C integer.
+MAX_POLL_S: Final = 3600.0
 
 FAILURES: Final = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
@@ -41,7 +43,7 @@ _monitor_ids: Final = itertools.count()
 AnySocket = zmq.Socket[Any]  # This includes the sockets of zmq.asyncio.
 
 
-class _Watch(ABC):
+class _PeerCounter(ABC):
     """Counts peers from the events on ``_source``. ``_read_one`` handles one event, or raises ``zmq.Again``."""
 
     _source: Socket
@@ -58,7 +60,7 @@ class _Watch(ABC):
         fault = f". Last connection error: {self._last_handshake_fault}" if self._last_handshake_fault else ""
         return RequestTimeout(f"timed out after {timeout_s} s: only {present} of {count} {what}{fault}")
 
-    def _read(self) -> None:
+    def _read_all(self) -> None:
         with contextlib.suppress(zmq.Again):
             while True:
                 self._read_one()
@@ -79,22 +81,23 @@ class _Watch(ABC):
         return max(peak, current_count())
 
     def _wait(self, current_count: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
-        until = _end_of(count, timeout_s)
+        """Block until there are ``count`` peers. ``what`` describes them in the timeout error."""
+        until = _check_and_compute_deadline(count, timeout_s)
         while (present := self._read_peak(current_count)) < count:
             left_s = until - time.monotonic()
             if left_s <= 0:
                 raise self._timeout_error(present, count, timeout_s, what)
-            self._source.poll(math.ceil(min(left_s, 3600.0) * 1000))
+            self._source.poll(math.ceil(min(left_s, MAX_POLL_S) * 1000))
 
     async def _wait_async(self, current_count: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
-        until = _end_of(count, timeout_s)
+        until = _check_and_compute_deadline(count, timeout_s)
         while (present := self._read_peak(current_count)) < count:
             if time.monotonic() >= until:
                 raise self._timeout_error(present, count, timeout_s, what)
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _end_of(count: int, timeout_s: float) -> float:
+def _check_and_compute_deadline(count: int, timeout_s: float) -> float:
     check_counts(count=count)
     check_times(timeout_s=timeout_s)
     return time.monotonic() + timeout_s
@@ -103,7 +106,14 @@ def _end_of(count: int, timeout_s: float) -> float:
 # -- connections -------------------------------------------------------------------------------------------------------
 
 
-class _ConnectedPeers(_Watch):
+class _ConnectedPeers(_PeerCounter):
+    """Counts the connections that have completed their handshake, from the events of a socket monitor.
+
+    The events of opening and closing name a connection by its file descriptor, but that of a successful handshake does
+    not. So when a connection closes, it is not obvious whether it was counted. A connection is therefore *unconfirmed*
+    until there are as many successful handshakes as open connections. Only the end of a confirmed one lowers the count.
+    """
+
     def __init__(self, socket: AnySocket) -> None:
         self._watched = _blocking_socket(socket)
         address = f"inproc://zmesh-peers-{next(_monitor_ids)}"
@@ -113,15 +123,13 @@ class _ConnectedPeers(_Watch):
         self._source.set(zmq.RCVHWM, 0)
         self._source.connect(address)
         self._connected = 0
-        # These are the file descriptors of the open connections, and of those whose handshake may be unfinished.
-        # A handshake's event names no descriptor, and a peer of the wrong socket type causes no such event at all.
-        self._open: set[int] = set()
-        self._unconfirmed: set[int] = set()
-        self._failed = 0  # Counts failed handshakes whose DISCONNECTED event is still to come.
+        self._open_descriptors: set[int] = set()
+        self._unconfirmed_descriptors: set[int] = set()
+        self._expected_disconnects = 0  # Counts failed handshakes whose DISCONNECTED event is still to come.
 
     def count(self) -> int:
         """How many peers are connected now."""
-        self._read()
+        self._read_all()
         return self._current_count()
 
     def _current_count(self) -> int:
@@ -142,39 +150,41 @@ class _ConnectedPeers(_Watch):
     def _read_one(self) -> None:
         message = recv_monitor_message(self._source, zmq.NOBLOCK)
         event = message["event"]
-        is_disconnect = event == zmq.Event.DISCONNECTED
-        was_counted = False
-        if is_disconnect:
-            was_counted = self._remove_connection(message["value"])
-
+        value = message["value"]  # For an opened or closed connection, the value is its file descriptor.
         if event & OPENED:
-            self._open.add(message["value"])
-            self._unconfirmed.add(message["value"])
+            self._open_descriptors.add(value)
+            self._unconfirmed_descriptors.add(value)
         elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
-            self._connected = min(self._connected + 1, len(self._open))
+            self._connected = min(self._connected + 1, len(self._open_descriptors))
             self._last_handshake_fault = ""
-        elif was_counted:
-            self._connected -= 1
-            self._failed = 0
-        elif is_disconnect and self._failed:
-            # The cause of this failure has been recorded already.
-            self._failed -= 1
+        elif event == zmq.Event.DISCONNECTED:
+            self._handle_disconnect(message["endpoint"], value)
         else:
-            # A handshake has failed, or a connection has closed before its handshake was complete.
             if event & FAILURES:
-                self._failed += 1
-            fault = handshake_fault(event, message["value"], has_server_key=self._has_server_key())
-            self._last_handshake_fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
-        # With as many successful handshakes as open connections, all of them are confirmed.
-        if self._connected == len(self._open):
-            self._unconfirmed.clear()
+                self._expected_disconnects += 1
+            self._record_fault(message["endpoint"], event, value)
 
-    def _remove_connection(self, descriptor: int) -> bool:
-        """Forget a closed connection. Returns whether the count included it."""
-        is_confirmed = descriptor in self._open and descriptor not in self._unconfirmed
-        self._open.discard(descriptor)
-        self._unconfirmed.discard(descriptor)
-        return is_confirmed
+        if self._connected == len(self._open_descriptors):
+            self._unconfirmed_descriptors.clear()
+
+    def _handle_disconnect(self, endpoint: bytes, descriptor: int) -> None:
+        is_confirmed = descriptor in self._open_descriptors and descriptor not in self._unconfirmed_descriptors
+        self._open_descriptors.discard(descriptor)
+        self._unconfirmed_descriptors.discard(descriptor)
+        if is_confirmed:
+            self._connected -= 1
+            self._expected_disconnects = 0
+        elif self._expected_disconnects:
+            # This disconnect follows a failed handshake, whose cause has been recorded already.
+            self._expected_disconnects -= 1
+        else:
+            # A peer of the wrong socket type causes no handshake event at all, but only this disconnect.
+            self._record_fault(endpoint, zmq.Event.DISCONNECTED, descriptor)
+
+    def _record_fault(self, endpoint: bytes, event: int, value: int) -> None:
+        """Remember why a handshake has failed, for the message of a later timeout."""
+        fault = handshake_fault(event, value, has_server_key=self._has_server_key())
+        self._last_handshake_fault = f"{endpoint.decode(errors='replace')}: {fault.value}"
 
 
 @exported_from("zmesh.patterns")
@@ -216,7 +226,7 @@ class AsyncConnectedPeers(_ConnectedPeers):
 # -- subscriptions -----------------------------------------------------------------------------------------------------
 
 
-class _Subscriptions(_Watch):
+class _Subscriptions(_PeerCounter):
     def __init__(self, publisher: AnySocket) -> None:
         self._source = _blocking_socket(publisher)
         if publisher.type != zmq.XPUB:
@@ -230,7 +240,7 @@ class _Subscriptions(_Watch):
     def count(self, topic: bytes = b"") -> int:
         """How many subscriptions there are to the topic, or to a prefix of it."""
         (topic,) = topics_of(topic)
-        self._read()
+        self._read_all()
         return self._current_count(topic)
 
     def _current_count(self, topic: bytes) -> int:

@@ -17,19 +17,11 @@ from typing import Any, Self
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.lazy_pirate import (
-    SERVER,
-    TIMEOUT_S,
-    TRIES,
-    MultiplexedRequest,
-    ServerConnection,
-    client_socket,
-    delayed_requests,
-    outcome_of,
-)
+from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle
+from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
     Effect,

@@ -13,6 +13,7 @@ Users hold a ``Handle``, which wraps a driver. A call that waits for a result is
     handlers.py      users' request handlers, and error replies
     callers.py       the name of the authenticated client that has sent a message
     mismatches.py    tells a client that its server belongs to another pattern
+    multiplexing.py  retry bookkeeping for clients with many requests in flight
     listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
     connections/     messages in transit, faults of connections, and bounded backlogs

@@ -3,6 +3,10 @@
 Three kinds of threads may want the sockets: one that waits for a message, others that call the same object meanwhile,
 and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``_SocketLock`` lets them take turns. A
 waiting thread holds that lock, so it waits in short slices, and can give way between them.
+
+The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under an id
+called a *ticket*, and waits for the result with that ticket. ``next`` returns the items that belong to no operation,
+such as a subscriber's messages. Both call ``_wait`` in a loop, which passes messages and timeouts to the machine.
 """
 
 from __future__ import annotations
@@ -119,33 +123,43 @@ class _SocketLock:
             self.__enter__()
 
     def longest_wait_s(self, now: float) -> float:
+        """Return how long the holder of the lock may block before it should call ``give_way``."""
         return CONTENDED_WAIT_S if now < self._contended_until else self._max_wait_s
 
 
 class _IdleSockets:
-    """Lets the background ``DrainThread`` read a driver's sockets, without holding a reference to the driver."""
+    """Lets the background ``DrainThread`` read a driver's sockets between the user's calls.
+
+    This object has no strong reference to the driver, so that an abandoned driver can still be garbage collected.
+    """
 
     def __init__(self, lock: _SocketLock, sockets: dict[str, PatternSocket], more_to_read: dict[str, None]) -> None:
         self._lock = lock
         self._sockets = sockets
         self._more_to_read = more_to_read
-        # If this method of the driver is set, it reads the sockets, and the backlogs stay empty.
+        # A driver whose machine must keep running between the user's calls stores the method for that here.
         self.run_machine: weakref.WeakMethod[Callable[[], None]] | None = None
 
     def drain(self) -> None:
-        """Move waiting messages from ZeroMQ's queues to the bounded backlogs, unless the sockets are in use."""
-        if self._lock.try_acquire():
-            try:
-                if self.run_machine is not None:
-                    run = self.run_machine()
-                    if run is not None and self._sockets:
-                        run()
-                    return
+        """Empty ZeroMQ's queues, unless another thread is using the sockets.
+
+        The messages go to the state machine if ``run_machine`` is set, and otherwise to the sockets' bounded backlogs.
+        """
+        has_lock = self._lock.try_acquire()
+        if not has_lock:
+            return
+        try:
+            if self.run_machine is None:
                 for name, socket in list(self._sockets.items()):
-                    if socket.drain():
+                    has_backlog = socket.drain()
+                    if has_backlog:
                         self._more_to_read[name] = None
-            finally:
-                self._lock.release()
+            else:
+                run = self.run_machine()  # The result is None if the driver has been collected.
+                if run is not None and self._sockets:
+                    run()
+        finally:
+            self._lock.release()
 
     def close(self) -> None:
         drain_thread.remove(self.drain, waits=False)
@@ -177,17 +191,20 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
         self.is_stopped = False
         self._is_closing = False
-        self._caught_up_at = 0.0
-        self._reset()
+        self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
+        self._create_process_state()
         self._open()
 
-    def _reset(self) -> None:
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    def _create_process_state(self) -> None:
         """Create the poller, the locks and the other state that a forked child cannot share with its parent."""
         self._poller = zmq.Poller()
         self._wakeup: WakeupDescriptor | None = None
-        self._names: dict[Socket, str] = {}
+        self._name_by_socket: dict[Socket, str] = {}
         self._socket_lock = _SocketLock(TWO_WAY_WAIT_S if self._machine.is_two_way else MAX_WAIT_S)
-        self.lock = threading.Lock()  # Serializes threads that wait for the same item.
+        # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
+        self.lock = threading.Lock()
         # These are the ids of the ``ask`` calls in progress.
         self._pending_tickets: dict[int, None] = {}
         # These sockets may have more messages waiting, and are read before the next poll.
@@ -197,62 +214,66 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if self._machine.is_two_way:
             self._idle_sockets.run_machine = weakref.WeakMethod(self._run_between_calls)
 
-    def _run_between_calls(self) -> None:
-        try:
-            super().receive_all()
-            self._process_all()
-        except NetworkError:
-            # A socket could not be reopened. The thread must survive, because it serves all drivers.
-            logger.exception("%s has failed", self._owner)
+    def _open(self) -> None:
+        super()._open()
+        drain_thread.add(self._idle_sockets.drain)
+
+    def _check_open(self) -> None:
+        if self._sockets:
+            return
+        # Check again under the lock, because another thread may be reopening a socket.
+        with self._socket_lock:
+            if self._can_reopen:
+                self._open()
+            elif not self._sockets:
+                raise self._not_open("is closed: create a new one")
+
+    def _socket_closer(self) -> Callable[[], None]:
+        return self._idle_sockets.close
+
+    def stop(self) -> None:
+        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. From then on, both methods return immediately."""
+        self.is_stopped = True
+
+    def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
+        """Interrupt other threads' calls, and close the sockets.
+
+        If given, ``farewell(now)`` returns the messages to send before closing, such as a worker's DISCONNECT. Closing
+        waits up to ``SocketConfig.linger_ms`` for unsent messages.
+        """
+        if not self.is_open and self._is_inherited:
+            # This forked child has not opened sockets of its own. Keep it from doing so at a later call.
+            self._is_inherited = False
+            return
+        self.is_stopped = True
+        self._is_closing = True
+        with self._socket_lock:
+            if self.is_open:
+                if farewell is not None:
+                    self.act(farewell)
+                self._close_sockets()
+                self._end_context()
+            if self._wakeup is not None:
+                self._wakeup.close()
+        drain_thread.remove(self._idle_sockets.drain)
 
     def forget_after_fork(self) -> None:
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
         super().forget_after_fork()
         self._abandoned_tickets += self._pending_tickets
         if self._socket_lock.is_held_by_another_thread:
+            # That thread may have been waiting in ``next``, which has no ticket of its own.
             self._abandoned_tickets.append(NO_TICKET)
         if self._wakeup is not None:
             self._wakeup.close()
-        self._reset()
+        self._create_process_state()
 
-    def _open(self) -> None:
-        super()._open()
-        drain_thread.add(self._idle_sockets.drain)
-
-    def _socket_closer(self) -> Callable[[], None]:
-        return self._idle_sockets.close
+    # -- calls that do not wait ----------------------------------------------------------------------------------------
 
     def turn(self) -> _SocketLock:
         """Return the lock that gives a ``with`` block exclusive use of the driver."""
         self._check_open()
         return self._socket_lock
-
-    def fileno(self) -> int:
-        """Return a file descriptor that is readable while ``next`` or ``run`` has work to do."""
-        with self.turn():
-            if self._wakeup is None:
-                self._wakeup = WakeupDescriptor()
-                weakref.finalize(self, self._wakeup.close)
-                self._socket_lock.call_before_release(self._update_wakeup)
-            return self._wakeup.fileno()
-
-    def _update_wakeup(self) -> None:
-        """Make the descriptor of ``fileno`` readable if there is work now, or else as soon as there is some."""
-        if self._wakeup is None:
-            return
-        if self.is_stopped:
-            self._wakeup.clear_until((), math.inf)
-            return
-        deadline = self._machine.next_deadline()
-        if deadline is None:
-            deadline = math.inf
-        elif self._has_sampled_socket:
-            deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
-        has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
-        if has_work or any(self._sockets[name].is_readable() for name in self._names.values()):
-            self._wakeup.set()
-        else:
-            self._wakeup.clear_until(tuple(socket.fileno() for socket in self._names), deadline)
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
@@ -269,9 +290,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             lock.release()
 
     def send(self, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames) -> None:
-        """Call ``accept(peer, body)``, a method of the state machine, and send any frames that it returns.
+        """Send a hub's message to ``peer``. This does the work of ``catch_up`` and ``act`` with fewer calls.
 
-        This is a fast path for ``catch_up`` and ``act``, which a hub needs to reach its goal in perf/patterns.py.
+        ``accept(peer, body)`` is the state machine's method that takes the message. It returns the frames to send now,
+        if any. perf/patterns.py measures this fast path.
         """
         lock = self._socket_lock
         if not lock.try_acquire():
@@ -288,6 +310,23 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     self.perform([SendMessage(socket, frames)])
         finally:
             lock.release()
+
+    def catch_up(self) -> None:
+        """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
+        if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+            with self.turn():
+                self._process_all()
+
+    def receive_all(self) -> None:
+        """Pass all waiting messages to the state machine, without blocking."""
+        with self.turn():
+            super().receive_all()
+
+    def discard_arrived(self) -> None:
+        """Drop the delivered items that ``next`` has not returned yet."""
+        self._arrived.clear()
+
+    # -- calls that wait -----------------------------------------------------------------------------------------------
 
     def ask(
         self,
@@ -324,16 +363,18 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
         """
         lock = self._socket_lock
-        has_recent_item = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        can_use_fast_path = has_recent_item and self._sockets and not self.is_stopped
-        has_lock = can_use_fast_path and lock.try_acquire()
-        if has_lock:
-            try:
-                # Fast path: return an item that has already been received, which is the usual case under load.
-                if self._arrived:
-                    return self._take_next(take)
-            finally:
-                lock.release()
+
+        # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
+        can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
+        if can_skip_reading and self._sockets and not self.is_stopped:
+            has_lock = lock.try_acquire()
+            if has_lock:
+                try:
+                    if self._arrived:  # Another thread may have taken the item meanwhile.
+                        return self._take_next(take)
+                finally:
+                    lock.release()
+
         self._check_open()
         until = self.end_of(timeout_s)
         with lock:
@@ -349,6 +390,47 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._wait(until)
                 lock.give_way()
             return None
+
+    def _take_next(self, take: Callable[[Item], object] | None) -> Item:
+        outcome = self._arrived.popleft()
+        if isinstance(outcome, ReportError):
+            raise outcome.error
+        if take is not None:
+            take(outcome.item)
+        return outcome.item
+
+    def expect(self) -> Item | None:
+        """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
+        item = self.next()
+        if item is None and self._is_closing:
+            raise UsageError(CLOSED)
+        return item
+
+    def items(self, for_s: float | None) -> Iterator[Item]:
+        """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
+        until = self.end_of(for_s)
+        while (item := self.next(for_s)) is not None:
+            yield item
+            if for_s is not None:
+                for_s = until - self._now()
+                if for_s <= 0:
+                    return
+
+    def run(self, for_s: float | None = None) -> None:
+        """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
+        self._check_open()
+        until = self.end_of(for_s)
+        with self._socket_lock:
+            while not self.is_stopped:
+                if self._now() < until:
+                    self._wait(until)
+                else:
+                    self._process_all()
+                if self._arrived and isinstance(self._arrived[0], ReportError):
+                    _item_or_raise(self._arrived.popleft())  # This raises the error.
+                if self._now() >= until:
+                    return
+                self._socket_lock.give_way()
 
     def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
         """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
@@ -385,86 +467,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 while not is_done() and self._now() < until:
                     self._wait(until)
 
-    def items(self, for_s: float | None) -> Iterator[Item]:
-        """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
-        until = self.end_of(for_s)
-        while (item := self.next(for_s)) is not None:
-            yield item
-            if for_s is not None:
-                for_s = until - self._now()
-                if for_s <= 0:
-                    return
-
-    def _take_next(self, take: Callable[[Item], object] | None) -> Item:
-        outcome = self._arrived.popleft()
-        if isinstance(outcome, ReportError):
-            raise outcome.error
-        if take is not None:
-            take(outcome.item)
-        return outcome.item
-
-    def expect(self) -> Item | None:
-        """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
-        item = self.next()
-        if item is None and self._is_closing:
-            raise UsageError(CLOSED)
-        return item
-
-    def discard_arrived(self) -> None:
-        """Drop the delivered items that ``next`` has not returned yet."""
-        self._arrived.clear()
-
-    def run(self, for_s: float | None = None) -> None:
-        """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
-        self._check_open()
-        until = self.end_of(for_s)
-        with self._socket_lock:
-            while not self.is_stopped:
-                if self._now() < until:
-                    self._wait(until)
-                else:
-                    self._process_all()
-                if self._arrived and isinstance(self._arrived[0], ReportError):
-                    _item_or_raise(self._arrived.popleft())
-                if self._now() >= until:
-                    return
-                self._socket_lock.give_way()
-
-    def catch_up(self) -> None:
-        """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
-        if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
-            with self.turn():
-                self._process_all()
-
-    def receive_all(self) -> None:
-        """Pass all waiting messages to the state machine, without blocking."""
-        with self.turn():
-            super().receive_all()
-
-    def stop(self) -> None:
-        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. From then on, both methods return immediately."""
-        self.is_stopped = True
-
-    def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
-        """Interrupt other threads' calls, and close the sockets.
-
-        If given, ``farewell(now)`` returns the messages to send before closing, such as a worker's DISCONNECT. Closing
-        waits up to ``SocketConfig.linger_ms`` for unsent messages.
-        """
-        if not self.is_open and self._is_inherited:
-            self._is_inherited = False
-            return
-        self.is_stopped = True
-        self._is_closing = True
-        with self._socket_lock:
-            if self.is_open:
-                if farewell is not None:
-                    self.act(farewell)
-                self._close_sockets()
-                self._end_context()
-            if self._wakeup is not None:
-                self._wakeup.close()
-        drain_thread.remove(self._idle_sockets.drain)
+    # -- reading the sockets -------------------------------------------------------------------------------------------
 
     def _wait(self, until: float) -> None:
         """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""
@@ -475,23 +478,21 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if deadline is not None and now >= deadline:
             self._process_all()
             return
+
+        # Wait until the caller's limit or the machine's deadline, but only for one slice, since this holds the lock.
         if deadline is not None and deadline < until:
             until = deadline
         longest_s = self._socket_lock.longest_wait_s(now)
         wait_s = until - now if until - now < longest_s else longest_s
         wait_ms = math.ceil(wait_s * 1000) if wait_s > 0 else 0
-        if len(self._names) == 1:
+        if len(self._name_by_socket) == 1:
             self._wait_in_socket(wait_ms)
         else:
             self._poll(0 if self._more_to_read else wait_ms)
 
-    def _process_all(self) -> None:
-        self._caught_up_at = self._now()
-        super()._process_all()
-
     def _wait_in_socket(self, wait_ms: int) -> None:
         """Block in ``recv`` on the only socket. This takes one or two system calls, whereas polling takes six."""
-        ((socket, name),) = self._names.items()
+        ((socket, name),) = self._name_by_socket.items()
         if self._receive_timeout != (socket, wait_ms):
             socket.setsockopt(zmq.RCVTIMEO, wait_ms)
             self._receive_timeout = (socket, wait_ms)
@@ -499,6 +500,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         message = self._receive(source, flags=0)
         if self._machine.read_ahead == 1:
             return
+        # The machine wants small messages in batches, so also read those that are already waiting.
         for _ in range(1, self._machine.read_ahead):
             if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
                 break
@@ -515,28 +517,61 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     self._more_to_read.pop(unfinished, None)
             return
         for socket, _ in self._poller.poll(wait_ms):
-            name = self._names.get(socket)  # The previous message may have caused this socket to be replaced.
+            name = self._name_by_socket.get(socket)  # The previous message may have caused this socket to be replaced.
             if name is not None and self._read_one(name):
                 self._more_to_read[name] = None
 
-    def _check_open(self) -> None:
-        if self._sockets:
+    def _process_all(self) -> None:
+        self._caught_up_at = self._now()
+        super()._process_all()
+
+    def _run_between_calls(self) -> None:
+        try:
+            super().receive_all()
+            self._process_all()
+        except NetworkError:
+            # A socket could not be reopened. The thread must survive, because it serves all drivers.
+            logger.exception("%s has failed", self._owner)
+
+    # -- running under the user's own event loop -----------------------------------------------------------------------
+
+    def fileno(self) -> int:
+        """Return a file descriptor that is readable while ``next`` or ``run`` has work to do."""
+        with self.turn():
+            if self._wakeup is None:
+                self._wakeup = WakeupDescriptor()
+                weakref.finalize(self, self._wakeup.close)
+                self._socket_lock.call_before_release(self._update_wakeup)
+            return self._wakeup.fileno()
+
+    def _update_wakeup(self) -> None:
+        """Make the descriptor of ``fileno`` readable if there is work now, or else as soon as there is some."""
+        if self._wakeup is None:
             return
-        # Check again under the lock, because another thread may be reopening a socket.
-        with self._socket_lock:
-            if self._can_reopen:
-                self._open()
-            elif not self._sockets:
-                raise self._not_open("is closed: create a new one")
+        if self.is_stopped:
+            self._wakeup.clear_until((), math.inf)
+            return
+        deadline = self._machine.next_deadline()
+        if deadline is None:
+            deadline = math.inf
+        elif self._has_sampled_socket:
+            deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
+        has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
+        if has_work or any(self._sockets[name].is_readable() for name in self._name_by_socket.values()):
+            self._wakeup.set()
+        else:
+            self._wakeup.clear_until(tuple(socket.fileno() for socket in self._name_by_socket), deadline)
+
+    # -- hooks of the base class ---------------------------------------------------------------------------------------
 
     _now = staticmethod(time.monotonic)
 
     def _watch(self, name: str, socket: Socket) -> None:
-        self._names[socket] = name
+        self._name_by_socket[socket] = name
         self._poller.register(socket, POLLIN)
 
     def _unwatch(self, name: str, socket: Socket) -> None:
-        del self._names[socket]
+        del self._name_by_socket[socket]
         self._poller.unregister(socket)
 
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:

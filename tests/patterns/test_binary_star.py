@@ -132,7 +132,7 @@ def pair_after_a_slow_handler(*, backup_is_asked: bool = False) -> tuple[BinaryS
         backup.reply(4.5, backup.receive(4.5, CLIENTS, REQUEST)[-1].item, [b"z"])
     for word in words(primary.reply(5.4, first.item, [b"y"])):
         backup.receive(5.4, PEER_STATUS, word)
-    assert not primary.is_valid(second.item)
+    assert not primary.screen_request(second.item)
     assert primary.receive(5.4, CLIENTS, REQUEST) == []
     return primary, backup
 
@@ -141,7 +141,7 @@ def test_a_slow_handler_loses_nothing_if_the_peer_has_not_taken_over() -> None:
     primary, backup = pair_after_a_slow_handler()
     _, reply, *requests = primary.receive(5.5, PEER_STATUS, status_of(backup, 5.5).frames)
     assert reply == SendMessage(CLIENTS, [*REQUEST[:3], b"y"])
-    assert [primary.is_valid(request.item) for request in requests] == [True, True]
+    assert [primary.screen_request(request.item) for request in requests] == [True, True]
     assert backup.state is BinaryStarState.PASSIVE
 
 

@@ -18,7 +18,9 @@ from zmesh.patterns import (
     Published,
     Pulse,
 )
-from zmesh.patterns.gap_detection import PRIVATE, PUBLISHER, NumberedPublisherMachine, NumberedSubscriberMachine
+from zmesh.patterns.gap_detection.messages import PRIVATE, PUBLISHER
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
+from zmesh.patterns.gap_detection.subscriber_machine import NumberedSubscriberMachine
 from zmesh.patterns.machine.protocol import DeliverItem
 from zmesh.patterns.machine.sockets import SocketConfig
 

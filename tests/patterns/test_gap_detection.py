@@ -24,16 +24,9 @@ from zmesh.patterns import (
     Published,
     Pulse,
 )
-from zmesh.patterns.gap_detection import (
-    PUBLISHER,
-    SUBSCRIBERS,
-    NumberedPublisherMachine,
-    NumberedSubscriberMachine,
-    NumberedSubscriberState,
-    decode_header,
-    decode_query,
-    encode_header,
-)
+from zmesh.patterns.gap_detection.messages import PUBLISHER, SUBSCRIBERS, decode_header, decode_query, encode_header
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
+from zmesh.patterns.gap_detection.subscriber_machine import NumberedSubscriberMachine, NumberedSubscriberState
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 

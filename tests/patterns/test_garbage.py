@@ -21,13 +21,9 @@ from zmesh.patterns.espresso import PUBLISHERS, EspressoMachine
 from zmesh.patterns.espresso import SUBSCRIBERS as ESPRESSO_SUBSCRIBERS
 from zmesh.patterns.freelance import CLIENTS as FREELANCE_CLIENTS
 from zmesh.patterns.freelance import PING, PONG, FreelanceClientMachine, FreelanceServerMachine
-from zmesh.patterns.gap_detection import (
-    PUBLISHER,
-    SUBSCRIBERS,
-    NewestSubscriberMachine,
-    NumberedPublisherMachine,
-    NumberedSubscriberMachine,
-)
+from zmesh.patterns.gap_detection.messages import PUBLISHER, SUBSCRIBERS
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
+from zmesh.patterns.gap_detection.subscriber_machine import NewestSubscriberMachine, NumberedSubscriberMachine
 from zmesh.patterns.ironhouse import ZAP, ZapMachine
 from zmesh.patterns.last_value import SOURCES, LastValueMachine
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine

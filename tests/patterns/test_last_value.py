@@ -18,7 +18,8 @@ from zmesh.patterns import (
     Published,
     Pulse,
 )
-from zmesh.patterns.gap_detection import SUBSCRIBERS, NumberedPublisherMachine
+from zmesh.patterns.gap_detection.messages import SUBSCRIBERS
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
 from zmesh.patterns.last_value import SOURCES, LastValueMachine
 from zmesh.patterns.machine.protocol import SendMessage
 

@@ -18,7 +18,7 @@ from zmesh.errors import NetworkError
 from zmesh.patterns.binary_star import STATES as BINARY_STAR
 from zmesh.patterns.clone.client_machine import STATES as CLONE
 from zmesh.patterns.freelance import STATES as FREELANCE
-from zmesh.patterns.gap_detection import STATES as GAP_DETECTION
+from zmesh.patterns.gap_detection.subscriber_machine import STATES as GAP_DETECTION
 from zmesh.patterns.lazy_pirate import STATES as LAZY_PIRATE
 from zmesh.patterns.machine.protocol import StateTable
 from zmesh.patterns.paranoid_pirate import REGISTERED_WORKER_STATES as REGISTERED_WORKER

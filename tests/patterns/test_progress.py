@@ -15,7 +15,8 @@ from zmesh.patterns import Limits, Pulse
 from zmesh.patterns.clone.client_machine import CloneClientMachine
 from zmesh.patterns.clone.messages import KTHXBAI, Update, change_socket, encode_update, snapshot_socket, update_socket
 from zmesh.patterns.freelance import PONG, FreelanceClientMachine
-from zmesh.patterns.gap_detection import NumberedPublisherMachine, NumberedSubscriberMachine, SeveralPublishersMachine
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
+from zmesh.patterns.gap_detection.subscriber_machine import NumberedSubscriberMachine, SeveralPublishersMachine
 from zmesh.patterns.lazy_pirate import LazyPirateMachine
 from zmesh.patterns.machine.connections.traffic import MIN_PROGRESS_BYTES, TrafficMeter
 from zmesh.patterns.machine.protocol import (

@@ -14,11 +14,10 @@ from tests.patterns.peers import free_endpoint
 from tests.patterns.table import ANYWHERE, PATIENCE_S, Stage, staged
 from zmesh.errors import ConfigurationError
 from zmesh.patterns import Missed, NumberedPublisher, NumberedSubscriber, Published, SnailPublisher, SnailSubscriber
-from zmesh.patterns.gap_detection import (
-    PUBLISHER,
-    SUBSCRIBERS,
+from zmesh.patterns.gap_detection.messages import PUBLISHER, SUBSCRIBERS
+from zmesh.patterns.gap_detection.publisher_machine import NumberedPublisherMachine
+from zmesh.patterns.gap_detection.subscriber_machine import (
     NewestSubscriberMachine,
-    NumberedPublisherMachine,
     NumberedSubscriberMachine,
     SeveralPublishersMachine,
 )

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.directed import directed
 from zmesh import StoreFull
-from zmesh.testing.storage import SimulatedMemberDisk
+from zmesh.testing.storage.raft_replica import SimulatedMemberDisk
 
 pytestmark = pytest.mark.computes
 

@@ -33,7 +33,7 @@ from zmesh.messaging.protocol.durable.effects import (
 from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.messaging.protocol.durable.sender import DurableSender
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
-from zmesh.testing.storage import CommitLog, Crash
+from zmesh.testing.storage.commit_log import CommitLog, Crash
 from zmesh.testing.world import Checker, Host, Process, Stream, World
 
 AGENTS = 2  # of each receiver

@@ -38,8 +38,9 @@ from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.security import Act, Tokens
 from zmesh.testing.scenario import Draw, Settings, Subject
 from zmesh.testing.simulation import Place, program
-from zmesh.testing.storage import HEADER, SHARDS_NAME
-from zmesh.testing.storage import NAME as STRONG_NAME
+from zmesh.testing.storage.commit_log import HEADER
+from zmesh.testing.storage.raft_replica import REPLICA_NAME as STRONG_NAME
+from zmesh.testing.storage.shards import SHARDS_NAME
 from zmesh.testing.world import Host, World
 
 SERVERS: Final = ("n0", "n1", "n2")  # they may do everything; the first has the authority

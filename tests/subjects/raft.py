@@ -43,7 +43,7 @@ from zmesh.state.protocol.raft.messages import (
 from zmesh.state.protocol.raft.node import Raft
 from zmesh.testing.conditions import between
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of, rest_of
-from zmesh.testing.storage import CommitLog, Crash, Record
+from zmesh.testing.storage.commit_log import CommitLog, Crash, Record
 from zmesh.testing.world import Checker, Host, Process, World
 
 # -- the disk ----------------------------------------------------------------------------------------------------------

@@ -139,7 +139,7 @@ def test_both_implementations_have_every_name_that_is_used() -> None:
     used = set(re.findall(r"\w+", " ".join(imports)))
     windows_modules = re.findall(r"windows\.(\w+) import \*", (PLACE / "__init__.py").read_text(encoding="utf-8"))
     windows = definitions("common", *(f"windows/{name}" for name in windows_modules))
-    posix = definitions("common", "posix")
+    posix = definitions("common", "posix", "posix_terminal")
     assert used - posix.keys() == used - windows.keys() == set()
     assert [name for name in used if windows[name] and windows[name] != posix[name]] == []
 

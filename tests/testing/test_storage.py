@@ -10,7 +10,8 @@ import pytest
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError
 from zmesh.testing import Host, Process, World
-from zmesh.testing.storage import CommitLog, SimulatedJournal
+from zmesh.testing.storage.commit_log import CommitLog
+from zmesh.testing.storage.message_journal import SimulatedJournal
 
 
 @pytest.fixture

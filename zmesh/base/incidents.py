@@ -444,6 +444,8 @@ class IncidentLog:
         # The log's owner may set this function, which takes a source and looks for a shortage that concerns it.
         self.lateness_cause: Callable[[str], LatenessCause | None] = lambda source: None
 
+    # -- single events -------------------------------------------------------------------------------------------------
+
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False, symptom: str = "") -> bool:
         """Count an incident, and report it unless it is a repeat. Return whether it was reported.
 
@@ -457,76 +459,13 @@ class IncidentLog:
         self._counts[kind] += 1
         return self._report_if_new(kind, source, reason)
 
-    def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False, symptom: str = "") -> None:
-        """Report an ongoing fault. ``problems`` lists the fault until ``end`` is called.
-
-        If the fault has already been reported, this only updates its reason.
-
-        ``is_quiet=True`` lists the fault without reporting it. Use this for faults that do not affect this node.
-        """
-        lasting = self._lasting.setdefault(kind, {})
-
-        # Decide whether to show the fault itself or a shortage. Once the fault itself is listed, it stays so, because a
-        # later shortage cannot have caused it.
-        shown_kind = kind
-        shown_reason = reason
-        is_listed_as_itself = source in lasting and lasting[source].kind == kind
-        if not is_listed_as_itself:
-            shown_kind, shown_reason = self._diagnose(kind, source, reason, symptom)
-            has_diagnosis_changed = source in lasting and lasting[source].kind != shown_kind
-            if has_diagnosis_changed:
-                self.end(kind, source=source)
-
-        if source not in lasting and len(lasting) >= MAX_SOURCES:
-            return
-        if shown_kind != kind:
-            self._blamed_on_shortage[kind, source] = reason, symptom
-
-        if source in lasting:
-            was_reported = lasting[source].count != _NOT_REPORTED
-            if was_reported or is_quiet:
-                lasting[source] = replace(lasting[source], reason=shown_reason)
-                return
-
-        # The fault is new, or was quiet until now.
-        count = _NOT_REPORTED
-        if not is_quiet:
-            self._counts[shown_kind] += 1
-            count = self._counts[shown_kind]
-        # Use the same wall clock as messages do, because a simulation replaces that one.
-        wall_ms, _ = message_sources.get()
-        lasting[source] = Incident(
-            kind=str(shown_kind), reason=shown_reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
-        )
-        if not is_quiet:
-            self._notify(lasting[source])
-
-    def end(self, kind: IncidentKind, *, source: str) -> None:
-        """End an ongoing fault, if there is one. If the fault recurs, ``begin`` reports it again."""
-        self._lasting.get(kind, {}).pop(source, None)
-        self._blamed_on_shortage.pop((kind, source), None)
-
-    def diagnose_again(self) -> None:
-        """Report the faults that have outlasted the shortage that seemed to explain them. Call this regularly."""
-        for (kind, source), (reason, symptom) in list(self._blamed_on_shortage.items()):
-            self.begin(kind, source=source, reason=reason, symptom=symptom)
-
-    def _diagnose(self, kind: IncidentKind, source: str, reason: str, symptom: str) -> tuple[IncidentKind, str]:
-        """Return the kind and reason to show: those of a shortage that explains the symptom, or else the given ones."""
-        cause = self.lateness_cause(source) if symptom else None
-        if cause is None:
-            return kind, reason
-        shortage_kind, explanation = cause
-        return shortage_kind, f"{symptom}, probably because {explanation}"
-
-    def problems(self) -> list[Incident]:
-        """Return the ongoing faults. This method is thread-safe."""
-        # The dicts are copied, because the thread that owns the log may change them meanwhile.
-        return [incident for lasting in dict(self._lasting).values() for incident in dict(lasting).values()]
-
-    def sources(self, kind: IncidentKind) -> list[str]:
-        """Return the source of each ongoing fault of this kind."""
-        return list(self._lasting.get(kind, ()))
+    def _report_if_new(self, kind: IncidentKind, source: str, reason: str) -> bool:
+        reported = self._reported.setdefault(kind, {})
+        is_new = source not in reported and len(reported) < MAX_SOURCES
+        if is_new:
+            reported[source] = None
+            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind]))
+        return is_new
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget that ``kind`` was reported for the nodes on ``machine``. The next such incident will count as new."""
@@ -555,10 +494,79 @@ class IncidentLog:
         """Return the number of incidents of each kind. This method is thread-safe."""
         return {str(kind): count for kind, count in dict(self._counts).items()}
 
-    def _report_if_new(self, kind: IncidentKind, source: str, reason: str) -> bool:
-        reported = self._reported.setdefault(kind, {})
-        is_new = source not in reported and len(reported) < MAX_SOURCES
-        if is_new:
-            reported[source] = None
-            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind]))
-        return is_new
+    # -- ongoing faults ------------------------------------------------------------------------------------------------
+
+    def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False, symptom: str = "") -> None:
+        """Report an ongoing fault. ``problems`` lists the fault until ``end`` is called.
+
+        If the fault has already been reported, this only updates its reason.
+
+        ``is_quiet=True`` lists the fault without reporting it. Use this for faults that do not affect this node.
+        """
+        lasting = self._lasting.setdefault(kind, {})
+        listed = lasting.get(source)
+
+        # Decide what the operator sees: the fault itself, or a shortage that would explain it.
+        if listed is not None and listed.kind == kind:
+            # The fault is already listed as itself, and a later shortage cannot have caused it.
+            shown_kind = kind
+            shown_reason = reason
+        else:
+            shown_kind, shown_reason = self._diagnose(kind, source, reason, symptom)
+
+        if listed is not None and listed.kind != shown_kind:
+            # The diagnosis has changed, so the fault counts as new.
+            self.end(kind, source=source)
+            listed = None
+        if listed is None and len(lasting) >= MAX_SOURCES:
+            return
+        if shown_kind != kind:
+            self._blamed_on_shortage[kind, source] = reason, symptom
+
+        if listed is not None:
+            needs_first_report = listed.count == _NOT_REPORTED and not is_quiet
+            if not needs_first_report:
+                lasting[source] = replace(listed, reason=shown_reason)
+                return
+        lasting[source] = self._new_fault(shown_kind, source, shown_reason, is_quiet=is_quiet)
+        if not is_quiet:
+            self._notify(lasting[source])
+
+    def _new_fault(self, kind: IncidentKind, source: str, reason: str, *, is_quiet: bool) -> Incident:
+        """Create the incident of an ongoing fault, and count it unless it is quiet."""
+        count = _NOT_REPORTED
+        if not is_quiet:
+            self._counts[kind] += 1
+            count = self._counts[kind]
+        # Use the same wall clock as messages do, because a simulation replaces that one.
+        wall_ms, _ = message_sources.get()
+        return Incident(kind=str(kind), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True)
+
+    def end(self, kind: IncidentKind, *, source: str) -> None:
+        """End an ongoing fault, if there is one. If the fault recurs, ``begin`` reports it again."""
+        self._lasting.get(kind, {}).pop(source, None)
+        self._blamed_on_shortage.pop((kind, source), None)
+
+    def problems(self) -> list[Incident]:
+        """Return the ongoing faults. This method is thread-safe."""
+        # The dicts are copied, because the thread that owns the log may change them meanwhile.
+        return [incident for lasting in dict(self._lasting).values() for incident in dict(lasting).values()]
+
+    def sources(self, kind: IncidentKind) -> list[str]:
+        """Return the source of each ongoing fault of this kind."""
+        return list(self._lasting.get(kind, ()))
+
+    # -- faults that a shortage may explain ----------------------------------------------------------------------------
+
+    def _diagnose(self, kind: IncidentKind, source: str, reason: str, symptom: str) -> tuple[IncidentKind, str]:
+        """Return the kind and reason to show: those of a shortage that explains the symptom, or else the given ones."""
+        cause = self.lateness_cause(source) if symptom else None
+        if cause is None:
+            return kind, reason
+        shortage_kind, explanation = cause
+        return shortage_kind, f"{symptom}, probably because {explanation}"
+
+    def diagnose_again(self) -> None:
+        """Report the faults that have outlasted the shortage that seemed to explain them. Call this regularly."""
+        for (kind, source), (reason, symptom) in list(self._blamed_on_shortage.items()):
+            self.begin(kind, source=source, reason=reason, symptom=symptom)

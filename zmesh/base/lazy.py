@@ -28,7 +28,8 @@ from zmesh.base.process.tracebacks import is_user_file
 FORK_WAIT_S: Final = 30.0
 FORK_POLL_S: Final = 0.002
 
-_loading = threading.RLock()
+# ``load`` holds this lock during an import, and the fork hook holds it during a fork.
+_load_lock = threading.RLock()
 
 if TYPE_CHECKING:
     from functools import cached_property as cached_property  # noqa: TID251  # type checkers know it
@@ -52,7 +53,7 @@ def load(name: str) -> ModuleType:
 
     Collections would take a seventh of the import's time, and find little garbage.
     """
-    with _loading:
+    with _load_lock:
         return _import_without_gc(name)
 
 
@@ -106,56 +107,61 @@ def _import_without_gc(name: str) -> ModuleType:
 
 # -- forks -------------------------------------------------------------------------------------------------------------
 
-# ``logging`` and ``concurrent.futures.thread`` each have fork hooks that take a lock before a fork, and release it
-# afterwards. These flags say whether each module is imported later than this one, which has two consequences:
+# Before a fork, ``_before_fork`` takes the locks that an import needs, and checks that no other thread is in the middle
+# of one. If one is, it releases the locks, and tries again. ``_after_fork`` releases them in the parent and the child.
 #
-# - Python calls the latest hook first, so the module's lock is already held when our hook runs.
-# - If the module is imported while our hook waits, only its release will run, so our hook must take the lock for it.
+# Two standard modules complicate this: ``logging`` and ``concurrent.futures.thread``. Each has fork hooks of its own,
+# which take the module's lock before a fork, and release it afterwards. Python runs the newest "before" hook first, so
+# what our hook must do depends on when the module was imported:
 #
-# Both locks are private, so a fork skips one that a new Python lacks.
-_LOGGING_HOOK_RUNS_FIRST: Final = "logging" not in sys.modules
-_EXECUTOR_HOOK_RUNS_FIRST: Final = "concurrent.futures.thread" not in sys.modules
+#     imported                its "before" hook    our hook
+#     before this module      runs after ours      has nothing to make up for
+#     after this module       has run already      finds the module's lock held by this thread
+#     while our hook waits    does not run         must take the lock, because the module's "after" hook releases it
+#
+# The flags below are true in the last two cases. Both locks are private, so one that a new Python lacks is skipped.
+_IS_LOGGING_IMPORTED_LATER: Final = "logging" not in sys.modules
+_IS_EXECUTOR_IMPORTED_LATER: Final = "concurrent.futures.thread" not in sys.modules
 _held_during_fork: Final = ExitStack()
 
 
-def _wait_for_imports() -> None:
+def _before_fork() -> None:
     """Wait until no other thread imports for zmesh, and keep them from starting until the fork is over."""
     deadline = time.monotonic() + FORK_WAIT_S
-    while not _lock_imports(is_overdue=time.monotonic() > deadline):
+    while True:
+        is_overdue = time.monotonic() > deadline
+        _undo_logging_hook()
+        are_imports_locked = _try_lock_imports(is_overdue=is_overdue)
+        if are_imports_locked:
+            break
         time.sleep(FORK_POLL_S)
-
-    # Take the lock of the thread pools, in case their module was imported during the wait.
-    executors = sys.modules.get("concurrent.futures.thread")
-    if _EXECUTOR_HOOK_RUNS_FIRST and hasattr(executors, "ThreadPoolExecutor"):
-        with suppress(KeyError):
-            vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
+    _make_up_for_executor_hook()
 
 
-def _lock_imports(*, is_overdue: bool) -> bool:
+def _after_fork() -> None:
+    _held_during_fork.pop_all().close()
+
+
+def _try_lock_imports(*, is_overdue: bool) -> bool:
     """Try to take the locks that keep other threads from importing, in the order in which an import takes them.
 
     Returns False, and holds no lock, if the fork must wait longer. With ``is_overdue``, it always returns True.
     """
-    if _LOGGING_HOOK_RUNS_FIRST:
-        # Release the lock that the hook of ``logging`` has taken, since the other thread's import may need it to create
-        # a logger. Every attempt does this, because a module is briefly missing from ``sys.modules`` at the end of its
-        # import.
-        _release(getattr(sys.modules.get("logging"), "_lock", None))
     with ExitStack() as locks:
-        # Take the lock of ``load``, then that of ``logging``, and then the interpreter's import lock.
-        has_loading_lock = _loading.acquire(timeout=FORK_POLL_S)
-        if has_loading_lock:
-            locks.callback(_loading.release)
+        has_load_lock = _load_lock.acquire(timeout=FORK_POLL_S)
+        if has_load_lock:
+            locks.callback(_load_lock.release)
         elif not is_overdue:
             return False
+
         logging_lock = _lock_of_logging()
         if logging_lock is not None:
             logging_lock.acquire()
-            locks.callback(_release, logging_lock)
+            locks.callback(_release_if_held, logging_lock)
+
+        # With the interpreter's import lock, no further import can begin. An earlier one may still be running.
         _imp.acquire_lock()
         locks.callback(_imp.release_lock)
-
-        # No further import can begin now, but an earlier one may still be running.
         if not is_overdue:
             if _is_other_thread_importing():
                 return False
@@ -163,10 +169,32 @@ def _lock_imports(*, is_overdue: bool) -> bool:
             if was_logging_imported_meanwhile:
                 return False
 
-        if _LOGGING_HOOK_RUNS_FIRST and logging_lock is not None:
-            logging_lock.acquire()  # The hook of ``logging`` releases it.
+        _redo_logging_hook(logging_lock)
         _held_during_fork.push(locks.pop_all())
         return True
+
+
+def _undo_logging_hook() -> None:
+    """Release the lock that the hook of ``logging`` has taken. The import that we wait for may need it for a logger.
+
+    Every attempt repeats this, because a module is briefly missing from ``sys.modules`` at the end of its import.
+    """
+    if _IS_LOGGING_IMPORTED_LATER:
+        _release_if_held(getattr(sys.modules.get("logging"), "_lock", None))
+
+
+def _redo_logging_hook(logging_lock: Any) -> None:
+    """Take the reentrant lock of ``logging`` once more, on behalf of its hook, which releases it after the fork."""
+    if _IS_LOGGING_IMPORTED_LATER and logging_lock is not None:
+        logging_lock.acquire()
+
+
+def _make_up_for_executor_hook() -> None:
+    """Take the lock of the thread pools, unless their hook has done so. That hook releases it after the fork."""
+    executors = sys.modules.get("concurrent.futures.thread")
+    if _IS_EXECUTOR_IMPORTED_LATER and hasattr(executors, "ThreadPoolExecutor"):
+        with suppress(KeyError):
+            vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
 
 
 def _lock_of_logging() -> Any:
@@ -175,7 +203,7 @@ def _lock_of_logging() -> Any:
     return vars(logging).get("_lock") if hasattr(logging, "root") else None
 
 
-def _release(lock: Any) -> None:
+def _release_if_held(lock: Any) -> None:
     """Release a reentrant lock if this thread holds it. In a child, ``logging`` may have reset its lock."""
     if lock is not None:
         with suppress(RuntimeError):
@@ -198,10 +226,11 @@ def _imports_for_zmesh(frame: FrameType | None) -> bool:
     while frame is not None:
         code = frame.f_code
         module = f"{frame.f_globals.get('__name__')}."
+        # The programs of ``zmesh.tools`` do not count, because they import the user's modules, which can take minutes.
+        is_zmesh_frame = module.startswith("zmesh.") and not module.startswith("zmesh.tools.")
         if code.co_filename.startswith("<frozen importlib"):
             is_importing = True
-        # The programs of ``zmesh.tools`` import the user's modules, which can take minutes.
-        elif module.startswith("zmesh.") and not module.startswith("zmesh.tools."):
+        elif is_zmesh_frame:
             if is_importing or code.co_name == "<module>":
                 return True
         elif is_user_file(code.co_filename):
@@ -210,9 +239,5 @@ def _imports_for_zmesh(frame: FrameType | None) -> bool:
     return False
 
 
-def _end_fork() -> None:
-    _held_during_fork.pop_all().close()
-
-
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_wait_for_imports, after_in_parent=_end_fork, after_in_child=_end_fork)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)

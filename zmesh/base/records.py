@@ -32,11 +32,14 @@ MAX_WEIGHT: Final = 65_535
 MAX_QUEUES: Final = 1024
 # A record lists at most this many subscriptions, and as many publications. Wildcards shorten longer lists.
 MAX_LISTED_GROUPS: Final = 64
+# One list in a membership message has at most this many statements.
 MAX_STATEMENTS: Final = 16_384
-# This suffices for one removal, because a node has at most ``MembershipSettings.near_size`` observers.
+# A ``Removal`` has at most this many accusations. That suffices, because only the nodes that monitor a member accuse
+# it, and ``MembershipSettings.near_size`` limits their number.
 MAX_ACCUSATIONS: Final = 64
 # This equals ``MAX_MEMBERS`` of Raft.
 MAX_VOTERS: Final = 64
+# One membership message requests or carries at most this many records.
 MAX_FETCHED: Final = 64
 # One heartbeat reports the load of at most this many agents.
 MAX_LOADS: Final = 8
@@ -120,7 +123,7 @@ class RelayAddress(Struct, array_like=True, frozen=True):
     """A member that relays for a node."""
 
     relay: Name
-    # The relay listens this many ports above its first port.
+    # The member listens for relayed connections at its first port plus this offset.
     offset: Annotated[int, Meta(ge=0, le=9)]
     # The serial number grows with each new tunnel to a relay.
     serial: Count
@@ -147,6 +150,10 @@ class NodeRecord(Struct, array_like=True, frozen=True):
 
     The fields are in the order in which releases have added them. Their defaults describe a node that is too old to
     send them, so peers can tell from a record which protocols the node supports.
+
+    The comments use these terms. A *group* is a publish/subscribe topic. The *weak store* holds the eventually
+    consistent shared state, divided into *shards*, and a *placement epoch* is the agreed list of the nodes that store
+    them. "Strong" refers to the Raft store. Names such as ``AskPolicy`` are requests from one node to another.
     """
 
     node_id: Name
@@ -158,13 +165,17 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     machine: MachineId
     # Others can dial the node at these addresses. The best comes first, and IPv6 addresses have no brackets.
     hosts: Hosts
+    # These ports serve handshakes, membership messages, the messages of agents, and publish/subscribe.
     introduction_port: Port
     control_port: Port
     data_port: Port
     publish_port: Port
     agents: Annotated[tuple[AgentRecord, ...], Meta(max_length=MAX_AGENTS)] = ()
+    # A node in maintenance is alive, but is not chosen for new work.
     maintenance: bool = False
+    # A client is a short-lived node, such as that of the command ``zmesh members``.
     client: bool = False
+    # The label names the release, as in "zmesh-agents 0.9.0".
     software: Label = ""
     # The node publishes to a group or broadcasts, or is about to, so others must subscribe to it.
     publishes: bool = False
@@ -186,15 +197,17 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0
     # While the node leads the Raft store, it lists the voters here.
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
-    # The node follows amendments, and answers ``AskRulings`` and ``AskInventory``.
+    # The node understands the newer kinds of rulings, such as a change of a machine's roles. It also answers
+    # ``AskRulings`` and ``AskInventory``.
     supports_rulings: bool = False
-    # The node accepts published messages up to this size over links, and supports conflating subscribers.
+    # The node accepts published messages up to this size by *unicast*: over its point-to-point link with the publisher.
+    # A value above 0 also means that it supports subscribers that want only the latest message.
     max_unicast_bytes: Count = 0
     # The value is a ``RelayPart``.
     relay_part: Count = 0
     # If some member cannot dial the node, it can connect through these relays.
     via: Annotated[tuple[RelayAddress, ...], Meta(max_length=MAX_RELAYS)] = ()
-    # Each of these further hosts has its own first port. The other ports keep their distances from the first.
+    # These further addresses each have their own introduction port. The other ports are shifted by the same amount.
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
     # A member of the Raft store lists the other members that it reaches only through a relay.
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
@@ -204,15 +217,15 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     sparse_heartbeats: bool = False
     # The node runs the replicas of these Raft members. Earlier versions have None, and can run only their own.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
-    # The node accepts a whole published frame as the body of a unicast message.
+    # A published frame that the node has missed may be sent again as the body of one unicast message.
     supports_unicast_repairs: bool = False
-    # The node decrypts sealed messages that share a session key.
+    # The node can decrypt end-to-end encrypted messages that share a session key.
     supports_session_keys: bool = False
     # The node accepts runs of consecutive durable messages (spans), and their outcomes in ranges.
     supports_durable_spans: bool = False
-    # Without a placement epoch, the node places shards on one node of each machine.
+    # While there is no placement epoch, the node assigns shards to only one node of each machine.
     places_by_machine: bool = False
-    # The node serves observers of groups, and answers ``AskTopics``.
+    # The node lets tools such as ``zmesh listen`` watch its groups, and answers ``AskTopics``.
     supports_observers: bool = False
     # A node that ``serves_functions`` may be silent for this long, provided that its port accepts connections.
     busy_limit_s: Count = 0
@@ -220,16 +233,16 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     serves_functions: bool = False
     # A node of version 0.N speaks the protocols up to revision N. Versions before 0.7 have 0.
     protocol_revision: Count = 0
-    # These names and patterns cover every group that its agents have joined or observe, except as queue members. They
+    # These names and patterns cover every group that its agents have joined or watch, except as queue members. They
     # may cover more, because the node shortens long lists with wildcards, and removes entries late.
     subscriptions: _GroupList = ()
-    # A node that subscribes to one of these groups connects to this publisher without waiting for an invitation.
+    # The node publishes to these groups. Their subscribers connect to it without waiting to be asked.
     publications: _GroupList = ()
     # The value is an ``incidents.Shortage``, which explains why the node may answer late, or not at all.
     shortage: Count = 0
     # The node's journal has a copy of the directory of durable queue groups.
     has_durable_groups: bool = False
-    # The node is one of the few that store the weak store's shards for a large mesh.
+    # A placement epoch is *full* if the mesh has more nodes than it can list. This node is one of those listed.
     is_in_full_epoch: bool = False
 
     @property
@@ -288,25 +301,8 @@ class RecordChanges(TypedDict, total=False):
     is_in_full_epoch: bool
 
 
-class Contact(Struct, array_like=True, frozen=True):
-    """The data needed to dial a node, as peers pass it on about third nodes."""
-
-    node_id: Name
-    incarnation: Count
-    hosts: Hosts
-    introduction_port: Port
-    machine: MachineId
-
-
-# A contact encodes relays and further addresses as hosts, so that earlier versions verify and forward them. Those
-# versions take them for host names. A name with ".." is invalid, so dialling it fails without a DNS query.
-# The forms are ``via..SERIAL.OFFSET.RELAY`` for a relay, and ``at..PORT.HOST`` for a further address.
-_VIA: Final = re.compile(r"via\.\.(?P<serial>[0-9]{1,19})\.(?P<offset>[0-9])\.(?P<relay>.+)")
-_AT: Final = re.compile(r"at\.\.(?P<port>[0-9]{1,5})\.(?P<host>.+)")
-
-
 def replica_warning(record: NodeRecord) -> str:
-    """What to append to a report on this node's stalled event loop: "" unless the node runs a Raft replica."""
+    """Return advice to append to a report of a blocked event loop, or "" if no Raft replica is at risk."""
     if not record.replicas or is_store_node(record.node_id):
         return ""
     remedy = "run a plain 'zmesh-node' on this machine, which takes over the replica"
@@ -318,8 +314,33 @@ def replica_warning(record: NodeRecord) -> str:
     )
 
 
+# -- contacts: how to reach a node -------------------------------------------------------------------------------------
+
+
+class Contact(Struct, array_like=True, frozen=True):
+    """The data needed to dial a node, as peers pass it on about third nodes."""
+
+    node_id: Name
+    incarnation: Count
+    hosts: Hosts
+    introduction_port: Port
+    machine: MachineId
+
+
+# A contact has no fields for relays and further addresses. Earlier versions would drop such fields when they forward a
+# contact, which would break its signature. Both are therefore disguised as entries of ``hosts``:
+#
+#     via..SERIAL.OFFSET.RELAY    a ``RelayAddress``, such as "via..3.5.desk"
+#     at..PORT.HOST               an address with its own port, such as "at..9000.203.0.113.7"
+#
+# Earlier versions take these for host names. A name with ".." is invalid, so dialling it fails without a DNS query.
+_VIA: Final = re.compile(r"via\.\.(?P<serial>[0-9]{1,19})\.(?P<offset>[0-9])\.(?P<relay>.+)")
+_AT: Final = re.compile(r"at\.\.(?P<port>[0-9]{1,5})\.(?P<host>.+)")
+
+
 def contact_of(record: NodeRecord) -> Contact:
     """The part of a record that peers pass on to third nodes."""
+    # A ``Host`` has at most 255 characters and no "/". If there are too many hosts, the relays take precedence.
     relays = [f"via..{via.serial}.{via.offset}.{via.relay.replace('/', ':')}" for via in record.via]
     more = [f"at..{port}.{host}"[:255] for host, port in record.more_addresses]
     direct = (*record.hosts, *more)[: MAX_HOSTS - len(relays)]
@@ -351,6 +372,9 @@ def relays_of(contact: Contact) -> list[RelayAddress]:
             node_id = match["relay"].replace(":", "/")
             relays.append(RelayAddress(node_id, int(match["offset"]), int(match["serial"])))
     return relays[:MAX_RELAYS]
+
+
+# -- changes of the membership -----------------------------------------------------------------------------------------
 
 
 class MemberEventKind(enum.Enum):
@@ -393,7 +417,7 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
     """
 
     contact: Contact
-    # A node increases its life to refute accusations, because those against an earlier life are void.
+    # A node that was wrongly accused of having failed increases this number, which voids the earlier accusations.
     life: Count
     # The version covers the record, the contact and the certificate.
     version: Count

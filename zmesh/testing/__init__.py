@@ -12,7 +12,7 @@ programs, and docs/design/02-simulator.md has the design.
 - ``loop``: an asyncio event loop in simulated time.
 - ``simulation``: runs asyncio programs on simulated hosts.
 - ``environment/``: the simulated ``Environment`` of an ``AgentNetwork``, which replaces sockets, keys and discovery.
-- ``storage``: the stores and journals of simulated nodes.
+- ``storage/``: the stores and journals of simulated nodes.
 - ``authority``: the certificate authority of a simulated mesh.
 - ``histories/``: checkers for linearizability, causal consistency and isolation.
 - ``inspection``: a snapshot of the inside of a node, simulated or real.

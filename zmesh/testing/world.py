@@ -10,7 +10,7 @@ which they were scheduled, and the heap never compares the remaining fields.
 
 These classes form one event loop, and all refer to each other. A message takes this path: ``Host.send`` passes it to
 ``Network.send``, which queues a ``deliver`` event. The world runs that event, which calls ``Process.receive``. The host
-then asks the process for its next deadline, and queues a ``fire`` event for that time.
+then asks the process for its next deadline, and queues a ``fire_timer`` event for that time.
 """
 
 from __future__ import annotations
@@ -110,9 +110,11 @@ class WorldStatistics(Struct, frozen=True):
 
 # -- the world ---------------------------------------------------------------------------------------------------------
 
-NEVER: Final = float("inf")
+INFINITY: Final = float("inf")
+# A host without a timer has this deadline.
+NEVER: Final = INFINITY
 # The trace is folded into its hash after this many events.
-BATCH: Final = 4096
+EVENTS_PER_BATCH: Final = 4096
 Event = tuple[float, int, Callable[[Any, Any, Any], None], Any, Any, Any]
 
 
@@ -131,15 +133,15 @@ class World:
         self.now = 0.0
         """The true simulated time in seconds, from which the hosts' clocks may differ."""
         self.queue: list[Event] = []
-        """Internal."""
+        """Internal. The heap of future events."""
         self.next_order = itertools.count().__next__
-        """Internal."""
+        """Internal. Returns the sequence number for a new event."""
         self.hosts: dict[str, Host] = {}
         """The hosts by name, in the order in which they were added."""
         self.network = Network(self, conditions)
         """The simulated network. Use its ``apply`` and ``lift`` methods to start and end a ``Rule``."""
         self.trace = Trace()
-        """Internal."""
+        """Internal. The fingerprint of all events so far."""
         self.events = 0
         """The number of events that have run."""
         self.graveyard: list[Process] = []
@@ -254,15 +256,17 @@ class World:
         return self.now - started
 
     def _run_batch(self, when: float) -> bool:
-        """Run up to ``BATCH`` events. Returns whether any may be left."""
+        """Run up to ``EVENTS_PER_BATCH`` events. Returns whether any may be left."""
         if self._full_trace or self._step_checkers:
-            return all(self._run_one(when) for _ in range(BATCH))
+            return all(self._run_one(when) for _ in range(EVENTS_PER_BATCH))
+
+        # Fast path: this loop is ``_run_one``, inlined and without the optional work.
         queue = self.queue
         pop = heappop
         record = self.trace.numbers.append
         done = 0
         try:
-            while done < BATCH:
+            while done < EVENTS_PER_BATCH:
                 if not queue:
                     return False
                 at, order, action, first, second, third = queue[0]
@@ -291,6 +295,7 @@ class World:
         self.trace.numbers.append(at)
         self.trace.numbers.append(order)
         if self._full_trace and action in (deliver, arrive):
+            # The arguments are (host, sender, message) for ``deliver``, and (stream, epoch, message) for ``arrive``.
             self.trace.add_text(f"{first.name} {second}: {third!r}")
         action(first, second, third)
         for checker in self._step_checkers:
@@ -346,7 +351,7 @@ INBOX_LIMIT: Final = 100_000
 # After this many timeouts at one instant, a state machine's deadline counts as stuck.
 SPIN_LIMIT: Final = 10_000
 # A held input is an action, and the two arguments that follow the host.
-Waiting = tuple[Callable[..., None], Any, Any]
+HeldInput = tuple[Callable[..., None], Any, Any]
 
 
 @exported_from("zmesh.testing")
@@ -360,6 +365,17 @@ class Host:
     process, but the disk and the clock remain for the next start.
     """
 
+    # A host is in one of four states. ``is_open`` means "open for inputs", and spares the hot path the other tests.
+    #
+    #     state     process    is_open    inbox      is_paused    a new input
+    #     down      None       False      None       False        is lost
+    #     ready     set        True       None       False        is handled at once
+    #     busy      set        False      a queue    False        waits until the earlier inputs have had their CPU time
+    #     paused    set        False      a queue    True         waits for ``resume``
+    #
+    # Events are never removed from the world's queue. Instead, an event carries the number of the ``run`` that has
+    # scheduled it, and does nothing if the host has restarted since. Likewise, a timer's event carries its deadline,
+    # and does nothing unless that is still the host's ``armed`` deadline.
     __slots__ = (
         "_disk",
         "_spins",
@@ -402,7 +418,7 @@ class Host:
         self.world = world
         """The world that contains this host."""
         self.number = number
-        """Internal."""
+        """Internal. How many hosts were added to the world before this one."""
         self.name = self.identity = self.address = name
         """Internal."""
         self.clock = Clock()
@@ -414,7 +430,7 @@ class Host:
         self.streams: list[Stream] = []
         """Internal. The streams of the current process."""
         self.chance = random_stream(world.seed, "network", name).random
-        """Internal."""
+        """Internal. Returns a random number from 0 to 1, for the losses and delays of this host's messages."""
         self.is_open = False
         """Internal. Whether the process is running, and accepts inputs immediately."""
         self.incarnation = 0
@@ -432,7 +448,7 @@ class Host:
         self.busy_s = 0.0
         """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
         self.sent = self.sent_bytes = self.received = 0
-        """Internal."""
+        """Internal. The counters for ``WorldStatistics``."""
         # The disk is created on first use.
         self._disk: Disk | None = None
         self.program = program
@@ -449,14 +465,14 @@ class Host:
         """Internal. How many processes have been started on this host."""
         self.armed = NEVER
         """Internal. The deadline of the host's earliest timer in the event queue."""
-        self.inbox: deque[Waiting] | None = None
+        self.inbox: deque[HeldInput] | None = None
         """Internal. The inputs that wait while the process is paused or busy."""
         self.is_paused = False
         """Whether the host is suspended, so that its inputs are queued."""
-        self.changed_at = -NEVER
+        self.changed_at = -INFINITY
         """Internal. When the process was last stopped, restarted or resumed."""
         # These count the timeouts at one instant, for ``count_spin``.
-        self._timed_out_at = -NEVER
+        self._timed_out_at = -INFINITY
         self._spins = 0
 
     # -- for the process -----------------------------------------------------------------------------------------------
@@ -527,7 +543,7 @@ class Host:
     def troubled_at(self) -> float:
         """The true time at which the host or its links last had a fault, or infinity during a fault."""
         if self.process is None or self.is_paused or self.cost_s:
-            return NEVER
+            return INFINITY
         return max(self.changed_at, self.world.network.troubled_at(self.name))
 
     def start(self) -> Process:
@@ -616,8 +632,9 @@ class Host:
         # A pending ``drain_inbox`` event for the old inbox does nothing once that is replaced.
         inbox = deque(self.inbox)
         self.inbox = inbox
-        if self.armed <= self.now and self.chance() < 0.5:
-            inbox.appendleft((time_out, self.armed, self.run))
+        is_timer_overdue = self.armed <= self.now
+        if is_timer_overdue and self.chance() < 0.5:
+            inbox.appendleft((_fire_timer_now, self.armed, self.run))
         self.world.push_after(0.0, drain_inbox, self, inbox, None)
 
     def pause_for(self, seconds: float) -> None:
@@ -634,13 +651,14 @@ class Host:
     def drift(self, rate: float) -> None:
         """Run the host's clocks at ``rate`` times the true speed from now on."""
         self.clock.drift(self.world.now, rate)
+        # The pending deadline now falls on another true time, so set the timer again.
         self.armed = NEVER
         self.arm()
 
     # -- for the world -------------------------------------------------------------------------------------------------
 
     def hold(self, action: Callable[..., None], first: Any, second: Any) -> None:
-        """Internal. Keep an input until the process runs again."""
+        """Internal. Queue the input ``action(host, first, second)``. It is lost if the host is down or overloaded."""
         if self.inbox is None or len(self.inbox) >= INBOX_LIMIT:
             self.world.network.lost += 1
         else:
@@ -653,7 +671,7 @@ class Host:
         self.spend(cost_s)
 
     def arm(self) -> None:
-        """Internal. Schedule the process's next deadline."""
+        """Internal. Set a timer for the process's next deadline, unless a timer is set to fire by then."""
         process = self.process
         if process is None:
             return
@@ -662,7 +680,7 @@ class Host:
             self.armed = deadline
             world = self.world
             at = self.clock.true_time_of(deadline)
-            world.push(max(world.now, at), fire, self, deadline, self.run)
+            world.push(max(world.now, at), fire_timer, self, deadline, self.run)
 
     def finish_input(self) -> None:
         """Internal. If the input took time, let the next inputs wait for that long."""
@@ -676,7 +694,7 @@ class Host:
             self.world.push_after(busy_s, drain_inbox, self, self.inbox, None)
 
     def count_spin(self, now: float) -> None:
-        """Internal. Fail on a machine that is due again immediately, forever: it would stop the world's clock."""
+        """Internal. Count the timeouts at one instant, and fail if they never end, which would stop the clock."""
         if now != self._timed_out_at:
             self._timed_out_at = now
             self._spins = 0
@@ -783,6 +801,9 @@ class MachineProcess(Process):
 
 # The queue calls ``action(host, first, second)``. These are functions and not closures, because this is the hot path.
 # While the process is paused or busy, its inputs are held; ``drain_inbox`` then passes them on, each as an event.
+#
+# So most inputs have two functions. The first, such as ``deliver``, is the event, and holds the input if necessary. The
+# second, such as ``_deliver_now``, calls the process, sets its next timer, and accounts for the CPU time that it used.
 
 
 def deliver(host: Host, sender: str, message: Any) -> None:
@@ -816,27 +837,27 @@ def take_input(host: Host, function: Callable[..., Any], args: tuple[Any, ...]) 
 def disconnect(host: Host, peer: str, _: None) -> None:
     """A connection closes."""
     if not host.is_open:
-        host.hold(_notify_disconnected, peer, None)
+        host.hold(_disconnect_now, peer, None)
         return
-    _notify_disconnected(host, peer, None)
+    _disconnect_now(host, peer, None)
 
 
-def _notify_disconnected(host: Host, peer: str, _: None) -> None:
+def _disconnect_now(host: Host, peer: str, _: None) -> None:
     if host.process is not None:
         take_input(host, host.process.disconnected, (peer,))
 
 
-def fire(host: Host, deadline: float, run: int) -> None:
+def fire_timer(host: Host, deadline: float, run: int) -> None:
     """A timer goes off."""
     if deadline != host.armed or run != host.run:
         return  # Another timer has replaced this one.
     if not host.is_open:
-        host.hold(time_out, deadline, run)
+        host.hold(_fire_timer_now, deadline, run)
         return
-    time_out(host, deadline, run)
+    _fire_timer_now(host, deadline, run)
 
 
-def time_out(host: Host, armed: float, run: int) -> None:
+def _fire_timer_now(host: Host, armed: float, run: int) -> None:
     """Call ``handle_timeout``, unless its deadline has moved meanwhile."""
     process = host.process
     if process is None or armed != host.armed or run != host.run:
@@ -883,7 +904,7 @@ def resume(host: Host, run: int, _: None) -> None:
         host.resume()
 
 
-def drain_inbox(host: Host, inbox: deque[Waiting], _: None) -> None:
+def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
     """Give the process one input from its inbox, and schedule another event for the next input."""
     if host.inbox is not inbox or host.is_paused:
         return
@@ -920,12 +941,12 @@ class SimulatedLink:
         "base",
         "clogged",
         "conditions",
+        "delays",
         "free_at",
+        "index_scale",
         "is_busy",
         "is_plain",
         "loss",
-        "scale",
-        "table",
         "target",
         "turns",
     )
@@ -940,21 +961,26 @@ class SimulatedLink:
         # These streams take turns on a throttled link. ``is_busy`` is true while one of them is sending.
         self.turns: deque[Stream] = deque()
         self.is_busy = False
+        # While the link is clogged, its datagrams wait here, each with its size.
         self.clogged: list[tuple[Any, int]] = []
-        self.become(base)
+        self.set_conditions(base)
 
-    def become(self, conditions: Conditions) -> None:
-        """Treat messages like this from now on."""
+    def set_conditions(self, conditions: Conditions) -> None:
+        """Change the link's conditions, and copy the values that ``Network.send`` reads for every message."""
         self.conditions = conditions
         self.is_plain = conditions.is_plain
-        self.table = conditions.delay.table
+        self.delays = conditions.delay.table
         self.loss = conditions.loss
         # This factor maps a random number between ``loss`` and 1 to an index in the table of delays.
-        self.scale = BELOW_QUANTILES / (1.0 - self.loss) if self.loss < 1.0 else 0.0
+        self.index_scale = BELOW_QUANTILES / (1.0 - self.loss) if self.loss < 1.0 else 0.0
 
 
 class Network:
-    """All links, the rules in force, and which host is at which address."""
+    """Carries datagrams between hosts.
+
+    Each pair of hosts has a ``SimulatedLink`` in each direction, which is created at its first use. A link's conditions
+    are those of the network, changed by each ``Rule`` (a network fault) that is in force and covers the link.
+    """
 
     def __init__(self, world: World, conditions: Conditions) -> None:
         # These conditions apply to all links for which ``describe`` was not called.
@@ -967,80 +993,12 @@ class Network:
         self.unreachable = 0
         self._world = world
         # These are the conditions from ``describe``, by the names of the source and the target.
-        self._base: dict[tuple[str, str], Conditions] = {}
+        self._conditions_by_pair: dict[tuple[str, str], Conditions] = {}
         self._rules: list[Rule] = []
         # These are the serious faults that are over, each with the time when it ended.
-        self._ended: deque[tuple[float, Rule]] = deque(maxlen=MAX_ENDED_RULES)
+        self._ended_rules: deque[tuple[float, Rule]] = deque(maxlen=MAX_ENDED_RULES)
 
-    # -- what a scenario does ------------------------------------------------------------------------------------------
-
-    def describe(self, source: str, target: str, conditions: Conditions) -> None:
-        """Give the link between two hosts conditions of its own."""
-        self._base[(source, target)] = conditions
-        self._refresh(Rule((source,), (target,)))
-
-    def apply(self, *rules: Rule) -> None:
-        """Put rules in force."""
-        for rule in rules:
-            self._rules.append(rule)
-            self._refresh(rule)
-
-    def lift(self, *rules: Rule) -> None:
-        """End rules. They must be the very objects that were applied."""
-        for rule in rules:
-            found = [i for i, in_force in enumerate(self._rules) if in_force is rule]
-            require(found, "cannot remove a network fault rule that is not active")
-            self._record_ended_rule(self._rules.pop(found[0]))
-            self._refresh(rule)
-
-    def lift_all(self) -> None:
-        """Heal every link."""
-        for rule in self._rules:
-            self._record_ended_rule(rule)
-        self._rules.clear()
-        self._refresh(Rule())
-
-    def close(self, one: Host, other: Host) -> None:
-        """Close the connections between two hosts. Both learn of it."""
-        self._close(one, other)
-        self._close(other, one)
-        for stream in (*one.streams, *other.streams):
-            if stream.address in (one.address, other.address):
-                stream.break_()
-
-    def close_all(self, host: Host) -> None:
-        """Close all connections of a host. Its peers learn of it unless they are cut off."""
-        for other in self._world.hosts.values():
-            if other is not host and (other.address in host.links or host.address in other.links):
-                self._close(host, other)
-            for stream in other.streams:
-                if stream.address == host.address:
-                    stream.break_(keep=0.0)
-
-    def is_cut(self, source: str, target: str) -> bool:
-        """Whether everything that one host sends to another is lost now."""
-        return any(rule.cut and rule.covers(source, target) for rule in self._rules)
-
-    def troubled_at(self, name: str) -> float:
-        """Return when the last serious fault that names this host has ended, or infinity if one is active."""
-        return self._troubled_at(lambda rule: name in rule.names)
-
-    def pair_troubled_at(self, one: str, other: str) -> float:
-        """Return when the last serious fault between two hosts has ended, or infinity if one is active."""
-        return self._troubled_at(lambda rule: rule.covers(one, other) or rule.covers(other, one))
-
-    def place(self, host: Host, address: str) -> None:
-        """Move a host to an address. What is under way to it still arrives."""
-        require(address not in self.at_address, f"{address} is already in use")
-        if self.at_address.get(host.address) is host:
-            del self.at_address[host.address]
-            for other in self._world.hosts.values():
-                other.links.pop(host.address, None)
-        host.address = address
-        self.moves += 1
-        self.at_address[address] = host
-
-    # -- the hot path --------------------------------------------------------------------------------------------------
+    # -- sending datagrams ---------------------------------------------------------------------------------------------
 
     def send(self, source: Host, addresses: Sequence[str], message: Any, size: int) -> None:
         """Send a message to the hosts at these addresses."""
@@ -1061,24 +1019,22 @@ class Network:
             if not link.is_plain:
                 self._send_with_faults(source, link, message, size)
                 continue
-            luck = chance()
-            if luck < link.loss:
+
+            # One random number decides both whether the message is lost and, if it is not, its delay.
+            draw = chance()
+            if draw < link.loss:
                 self.lost += 1
                 continue
-            at = now + link.table[int((luck - link.loss) * link.scale)]
+            at = now + link.delays[int((draw - link.loss) * link.index_scale)]
+            # A message must not overtake the previous one on its link.
             if at <= link.arrives_at:
                 at = link.arrives_at
             else:
                 link.arrives_at = at
             heappush(queue, (at, next_order(), deliver, link.target, identity, message))
 
-    def link(self, source: Host, address: str) -> SimulatedLink | None:
-        """The link to an address; None if no host is there."""
-        return source.links.get(address) or self._new_link(source, address)
-
-    # -- the rest ------------------------------------------------------------------------------------------------------
-
     def _send_with_faults(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
+        """Send a datagram over a link that may be cut, clogged or throttled, or may duplicate and reorder."""
         conditions = link.conditions
         chance = source.chance
         if conditions.is_cut or (conditions.loss and chance() < conditions.loss):
@@ -1093,59 +1049,76 @@ class Network:
             self._schedule(source, link, message, size)
 
     def _schedule(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
+        """Schedule a datagram's arrival, after its wait for bandwidth and its delay."""
         conditions = link.conditions
         chance = source.chance
         world = self._world
         leaves_at = world.now
         if conditions.bytes_per_s:
             link.free_at = leaves_at = max(leaves_at, link.free_at) + size / conditions.bytes_per_s
-        at = leaves_at + link.table[int(chance() * QUANTILES)]
+        at = leaves_at + link.delays[int(chance() * QUANTILES)]
         if conditions.reorder and chance() < conditions.reorder:
             at += chance() * conditions.reorder_s
         else:
             at = link.arrives_at = max(at, link.arrives_at)
         world.push(at, deliver, link.target, source.identity, message)
 
-    def _close(self, source: Host, target: Host) -> None:
-        """Notify the target, after all messages in flight to it."""
-        link = self.link(source, target.address)
-        if link is not None and not link.conditions.is_cut and not link.conditions.is_clogged:
-            at = self._world.now + link.table[int(source.chance() * QUANTILES)]
-            link.arrives_at = at = max(at, link.arrives_at)
-            self._world.push(at, disconnect, target, source.identity, None)
+    # -- addresses and links -------------------------------------------------------------------------------------------
 
-    def _record_ended_rule(self, rule: Rule) -> None:
-        if rule.is_trouble:
-            self._ended.append((self._world.now, rule))
+    def place(self, host: Host, address: str) -> None:
+        """Move a host to an address. What is under way to it still arrives."""
+        require(address not in self.at_address, f"{address} is already in use")
+        if self.at_address.get(host.address) is host:
+            del self.at_address[host.address]
+            for other in self._world.hosts.values():
+                other.links.pop(host.address, None)
+        host.address = address
+        self.moves += 1
+        self.at_address[address] = host
 
-    def _troubled_at(self, concerns: Callable[[Rule], bool]) -> float:
-        if any(rule.is_trouble and concerns(rule) for rule in self._rules):
-            return NEVER
-        return max((ended_at for ended_at, rule in self._ended if concerns(rule)), default=-NEVER)
+    def link(self, source: Host, address: str) -> SimulatedLink | None:
+        """The link to an address; None if no host is there."""
+        return source.links.get(address) or self._new_link(source, address)
 
     def _new_link(self, source: Host, address: str) -> SimulatedLink | None:
         target = self.at_address.get(address)
         if target is None:
             return None
         link = source.links[address] = SimulatedLink(
-            target, self._base.get((source.name, target.name), self.conditions)
+            target, self._conditions_by_pair.get((source.name, target.name), self.conditions)
         )
         self._apply_rules(source, link)
         return link
 
-    def _apply_rules(self, source: Host, link: SimulatedLink) -> None:
-        conditions = self._base.get((source.name, link.target.name), self.conditions)
-        for rule in self._rules:
-            if rule.covers(source.name, link.target.name):
-                conditions = rule.changed(conditions)
-        link.become(conditions)
-        if link.clogged and not conditions.is_clogged:
-            waiting = link.clogged
-            link.clogged = []
-            for message, size in waiting:
-                self._schedule(source, link, message, size)
+    def describe(self, source: str, target: str, conditions: Conditions) -> None:
+        """Give the link between two hosts conditions of its own."""
+        self._conditions_by_pair[(source, target)] = conditions
+        self._update_covered_links(Rule((source,), (target,)))
 
-    def _refresh(self, rule: Rule) -> None:
+    # -- network faults ------------------------------------------------------------------------------------------------
+
+    def apply(self, *rules: Rule) -> None:
+        """Put rules in force."""
+        for rule in rules:
+            self._rules.append(rule)
+            self._update_covered_links(rule)
+
+    def lift(self, *rules: Rule) -> None:
+        """End rules. They must be the very objects that were applied."""
+        for rule in rules:
+            found = [i for i, in_force in enumerate(self._rules) if in_force is rule]
+            require(found, "cannot remove a network fault rule that is not active")
+            self._record_ended_rule(self._rules.pop(found[0]))
+            self._update_covered_links(rule)
+
+    def lift_all(self) -> None:
+        """Heal every link."""
+        for rule in self._rules:
+            self._record_ended_rule(rule)
+        self._rules.clear()
+        self._update_covered_links(Rule())  # A rule without sources and targets covers all links.
+
+    def _update_covered_links(self, rule: Rule) -> None:
         hosts = self._world.hosts
         sources: Iterable[Host] = hosts.values()
         if rule.sources is not None:
@@ -1160,6 +1133,69 @@ class Network:
         addresses = [hosts[name].address for name in targets if name in hosts]
         return [source.links[address] for address in addresses if address in source.links]
 
+    def _apply_rules(self, source: Host, link: SimulatedLink) -> None:
+        """Compute a link's conditions from the rules in force. If a clog has ended, send what it has held back."""
+        conditions = self._conditions_by_pair.get((source.name, link.target.name), self.conditions)
+        for rule in self._rules:
+            if rule.covers(source.name, link.target.name):
+                conditions = rule.changed(conditions)
+        link.set_conditions(conditions)
+        if link.clogged and not conditions.is_clogged:
+            waiting = link.clogged
+            link.clogged = []
+            for message, size in waiting:
+                self._schedule(source, link, message, size)
+
+    # -- closing connections -------------------------------------------------------------------------------------------
+
+    def close(self, one: Host, other: Host) -> None:
+        """Close the connections between two hosts. Both learn of it."""
+        self._notify_of_close(one, other)
+        self._notify_of_close(other, one)
+        for stream in (*one.streams, *other.streams):
+            if stream.address in (one.address, other.address):
+                stream.break_()
+
+    def close_all(self, host: Host) -> None:
+        """Close all connections of a host. Its peers learn of it unless they are cut off."""
+        for other in self._world.hosts.values():
+            if other is not host and (other.address in host.links or host.address in other.links):
+                self._notify_of_close(host, other)
+            for stream in other.streams:
+                if stream.address == host.address:
+                    stream.break_(keep=0.0)
+
+    def _notify_of_close(self, source: Host, target: Host) -> None:
+        """Notify the target, after all messages in flight to it."""
+        link = self.link(source, target.address)
+        if link is not None and not link.conditions.is_cut and not link.conditions.is_clogged:
+            at = self._world.now + link.delays[int(source.chance() * QUANTILES)]
+            link.arrives_at = at = max(at, link.arrives_at)
+            self._world.push(at, disconnect, target, source.identity, None)
+
+    # -- what checkers ask about faults --------------------------------------------------------------------------------
+
+    def is_cut(self, source: str, target: str) -> bool:
+        """Whether everything that one host sends to another is lost now."""
+        return any(rule.cut and rule.covers(source, target) for rule in self._rules)
+
+    def troubled_at(self, name: str) -> float:
+        """Return when the last serious fault that names this host has ended, or infinity if one is active."""
+        return self._troubled_at(lambda rule: name in rule.names)
+
+    def pair_troubled_at(self, one: str, other: str) -> float:
+        """Return when the last serious fault between two hosts has ended, or infinity if one is active."""
+        return self._troubled_at(lambda rule: rule.covers(one, other) or rule.covers(other, one))
+
+    def _troubled_at(self, concerns: Callable[[Rule], bool]) -> float:
+        if any(rule.is_trouble and concerns(rule) for rule in self._rules):
+            return INFINITY
+        return max((ended_at for ended_at, rule in self._ended_rules if concerns(rule)), default=-INFINITY)
+
+    def _record_ended_rule(self, rule: Rule) -> None:
+        if rule.is_trouble:
+            self._ended_rules.append((self._world.now, rule))
+
 
 # -- connections -------------------------------------------------------------------------------------------------------
 
@@ -1171,6 +1207,10 @@ UNACKED_S: Final = 5.0
 RECONNECT_S: Final = 0.1
 # One stream has a throttled link to itself for this long, while the others wait.
 TURN_S: Final = 0.01
+# A closed stream belongs to this run. No run of a host has that number, so the stream never reconnects.
+_CLOSED_RUN: Final = -1
+# Packet loss on a stream is capped at this fraction, so that its retransmissions always end.
+MAX_STREAM_LOSS: Final = 0.9
 
 
 @exported_from("zmesh.testing")
@@ -1185,16 +1225,19 @@ class Stream:
     message overtakes another.
     """
 
+    # A message passes through up to three stages. During a cut, it waits in ``_stalled_messages``, and ``_retransmit``
+    # polls for the end of the cut. On a throttled link, it then waits in ``_awaiting_bandwidth``, while the link's
+    # streams take turns. Finally it is in flight, as an ``arrive`` event in the world's queue.
     __slots__ = (
-        "_backlog",
+        "_awaiting_bandwidth",
         "_epoch",
-        "_kept_until",
+        "_first_sent_bytes",
         "_last_arrival_at",
+        "_old_messages_arrive_until",
         "_opened",
         "_run",
         "_stalled_at",
-        "_unsent",
-        "_unsent_done",
+        "_stalled_messages",
         "address",
         "drop",
         "is_lasting",
@@ -1221,17 +1264,18 @@ class Stream:
         """Internal. If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
         self._stalled_at = 0.0
         self._opened = opened
+        # The stream ends with the process that has opened it.
         self._run = source.run
-        # The epoch grows with each break, and so tells the events of earlier connections from current ones.
+        # The *epoch* numbers the stream's connections. Events carry it, so that those of a broken one can be ignored.
         self._epoch = 0
         self._last_arrival_at = 0.0
         # Messages of earlier connections are lost unless they arrive by this time.
-        self._kept_until = 0.0
+        self._old_messages_arrive_until = 0.0
         # These messages wait for a cut to end. Each is paired with its size.
-        self._backlog: deque[tuple[Any, int]] = deque()
-        # These messages wait for bandwidth. ``_unsent_done`` bytes of the first one have already left.
-        self._unsent: deque[tuple[Any, int]] = deque()
-        self._unsent_done = 0.0
+        self._stalled_messages: deque[tuple[Any, int]] = deque()
+        # These messages wait for bandwidth. ``_first_sent_bytes`` bytes of the first one have already left.
+        self._awaiting_bandwidth: deque[tuple[Any, int]] = deque()
+        self._first_sent_bytes = 0.0
         source.streams.append(self)
         self._connect_later()
 
@@ -1245,7 +1289,7 @@ class Stream:
         if not self.is_open:
             return False
         self.source.sent += 1
-        if self._backlog or self._is_stalled:
+        if self._stalled_messages or self._is_stalled:
             self._wait_behind_cut(message, size)
         elif not self.drop or self.source.chance() >= self.drop:
             self._transmit(message, size)
@@ -1260,20 +1304,19 @@ class Stream:
             return
         now = self.source.world.now
         share = self.source.chance() if keep is None else keep
-        self._kept_until = now + max(self._last_arrival_at - now, 0.0) * share
-        self._backlog.clear()
-        self._unsent.clear()
-        self._unsent_done = 0.0
+        self._old_messages_arrive_until = now + max(self._last_arrival_at - now, 0.0) * share
+        self._stalled_messages.clear()
+        self._awaiting_bandwidth.clear()
+        self._first_sent_bytes = 0.0
         self.is_open = False
         self._epoch += 1
         self._connect_later()
 
     def close(self) -> None:
         """Close the connection permanently. Messages in flight still arrive."""
-        self._backlog.clear()
+        self._stalled_messages.clear()
         self.is_open = False
-        # No run of the host has this number, so the stream never reconnects.
-        self._run = -1
+        self._run = _CLOSED_RUN
         if self in self.source.streams:
             self.source.streams.remove(self)
 
@@ -1281,13 +1324,14 @@ class Stream:
 
     @property
     def _is_stalled(self) -> bool:
+        """Whether packets cannot reach the other end now."""
         network = self.source.world.network
         target = self.source.world.network.at_address.get(self.address)
         link = self.source.links.get(self.address) or network.link(self.source, self.address)
         return target is None or link is None or link.conditions.is_cut or link.conditions.is_clogged
 
     @property
-    def _is_stalled_back(self) -> bool:
+    def _is_return_path_stalled(self) -> bool:
         network = self.source.world.network
         target = network.at_address.get(self.address)
         back = None if target is None else network.link(target, self.source.address)
@@ -1300,7 +1344,7 @@ class Stream:
         if self.is_open or self.source.run != self._run or self.source.process is None:
             return
         target = self.source.world.network.at_address.get(self.address)
-        if target is None or target.process is None or self._is_stalled or self._is_stalled_back:
+        if target is None or target.process is None or self._is_stalled or self._is_return_path_stalled:
             self._connect_later()
             return
         self.is_open = True
@@ -1315,10 +1359,10 @@ class Stream:
         if link is None:
             return
         is_throttled = size and link.conditions.bytes_per_s
-        if not self._unsent and not is_throttled:
+        if not self._awaiting_bandwidth and not is_throttled:
             self._schedule_arrival(link, message)
             return
-        self._unsent.append((message, size))
+        self._awaiting_bandwidth.append((message, size))
         if self not in link.turns:
             link.turns.append(self)
         if not link.is_busy:
@@ -1328,24 +1372,25 @@ class Stream:
     def _begin_turn(world: World, link: SimulatedLink) -> None:
         """Let the first stream of a link send for ``TURN_S``, or until its first message has left."""
         turns = link.turns
-        while turns and not turns[0]._unsent:
+        while turns and not turns[0]._awaiting_bandwidth:
             turns.popleft()
         link.is_busy = bool(turns)
         if turns:
             stream = turns[0]
-            rate = link.conditions.bytes_per_s or NEVER
-            _, size = stream._unsent[0]
-            amount = min(size - stream._unsent_done, rate * TURN_S)
+            rate = link.conditions.bytes_per_s or INFINITY
+            _, size = stream._awaiting_bandwidth[0]
+            amount = min(size - stream._first_sent_bytes, rate * TURN_S)
             world.after(amount / rate, stream._end_turn, link, stream._epoch, amount)
 
     def _end_turn(self, link: SimulatedLink, epoch: int, amount: float) -> None:
+        """Count the ``amount`` bytes that have left during this stream's turn, and pass the link to the next stream."""
         if epoch == self._epoch:
-            self._unsent_done += amount
-            message, size = self._unsent[0]
+            self._first_sent_bytes += amount
+            message, size = self._awaiting_bandwidth[0]
             # A remainder below half a byte is a rounding error.
-            if self._unsent_done >= size - 0.5:
-                self._unsent.popleft()
-                self._unsent_done = 0.0
+            if self._first_sent_bytes >= size - 0.5:
+                self._awaiting_bandwidth.popleft()
+                self._first_sent_bytes = 0.0
                 self._schedule_arrival(link, message)
         link.turns.rotate(-1)
         Stream._begin_turn(self.source.world, link)
@@ -1354,18 +1399,18 @@ class Stream:
         """Schedule a message's arrival. Each lost packet delays it by one retransmission timeout."""
         source = self.source
         world = self.source.world
-        at = world.now + link.table[int(source.chance() * QUANTILES)]
-        loss = min(link.conditions.loss, 0.9)
+        at = world.now + link.delays[int(source.chance() * QUANTILES)]
+        loss = min(link.conditions.loss, MAX_STREAM_LOSS)
         while loss and source.chance() < loss:
             at += RETRANSMIT_S
         self._last_arrival_at = at = max(at, self._last_arrival_at)
         world.push(at, arrive, self, self._epoch, message)
 
     def _wait_behind_cut(self, message: Any, size: int) -> None:
-        if not self._backlog:
+        if not self._stalled_messages:
             self._stalled_at = self.source.world.now
             self.source.world.after(RETRANSMIT_S, self._retransmit, self._epoch)
-        self._backlog.append((message, size))
+        self._stalled_messages.append((message, size))
 
     def _retransmit(self, epoch: int) -> None:
         """Send the backlog if the cut has ended. Otherwise try again later, or time out."""
@@ -1378,13 +1423,13 @@ class Stream:
         if self._is_stalled:
             self.source.world.after(RETRANSMIT_S, self._retransmit, epoch)
             return
-        while self._backlog:
-            self._transmit(*self._backlog.popleft())
+        while self._stalled_messages:
+            self._transmit(*self._stalled_messages.popleft())
 
     def take(self, epoch: int) -> Host | None:
         """The host that reads a message of this connection when it arrives; None if the message is lost."""
         world = self.source.world
-        if epoch != self._epoch and world.now > self._kept_until:
+        if epoch != self._epoch and world.now > self._old_messages_arrive_until:
             world.network.lost += 1
             return None
         return world.network.at_address.get(self.address)

@@ -54,10 +54,14 @@ class PatternSocket:
         self.name = name
         self.config = config
         self.can_receive = config.can_receive
-        self.wants_next_message = True  # If true, the driver must call ``note_message`` for the next message.
+        # Reporting every message to this object would be slow. So the driver calls ``note_message`` only while this
+        # flag is set: from each connection event or sample until the next valid message.
+        self.wants_next_message = True
         self._machine = machine
         options = config.options or {}
-        self._statuses = [
+        # Each endpoint that the socket connects to has a status. A status has a ``meter`` only while its connection is
+        # established, so the methods below test the meter to find the live connections.
+        self._endpoint_statuses = [
             EndpointStatus(owner, endpoint, has_server_key=zmq.CURVE_SERVERKEY in options)
             for endpoint in endpoints_of(config.connect)
         ]
@@ -68,38 +72,63 @@ class PatternSocket:
         self._has_message_since_sample = False
         # The backlog holds the messages that arrive between a blocking driver's calls.
         self._backlog: Backlog | None = None
-        # These three watch accepted connections. They find peers with a duplicate routing id, close connections that
-        # take no data, and count the messages that are lost with a connection.
-        self._ignored: IgnoredPeers | None = None
+        # A ROUTER silently ignores a peer whose routing id is taken. This helper finds such peers, for a warning.
+        self._ignored_peers: IgnoredPeers | None = None
+        # The stall detector closes accepted connections that take no data.
         self._stalls: StallDetector | None = None
+        # The loss counter counts the messages that a PUSH socket loses with a connection.
         self._losses: LossCounter | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
-        self._warn_of_ignored_at = 0.0
+        self._warn_of_duplicate_ids_at = 0.0
         self._warn_of_drops_at = 0.0
         self._owner = owner
+        # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
         listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
         if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
-            self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
+            self._ignored_peers = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
 
-    @property
-    def is_sampled(self) -> bool:
-        """Whether the driver must call ``sample`` periodically, to check this socket's connections."""
-        return self._monitor is not None or self._peer_meters is not None
+    # -- opening and closing -------------------------------------------------------------------------------------------
 
     def open(self, context: Context) -> None:
+        """Create the ZeroMQ socket, and set up ``send`` and ``receive``."""
         try:
             self.socket = self.config.open(context, self._attach_monitor)
         except BaseException:
             self._close_monitor()
             raise
 
+        self._prepare_sending()
+        self._prepare_receiving()
+
+    def _attach_monitor(self, socket: Socket) -> None:
+        """Create the monitor if anything needs it, and the helpers that depend on it, before the socket connects."""
+        config = self.config
+        listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
+        has_user_timeout = zmq.TCP_MAXRT in (config.options or {})
+        # A connection *stalls* if its peer stops taking data. A SUB socket sends too little for that to matter.
+        needs_stall_limit = listens_on_tcp and config.kind != zmq.SUB and not has_user_timeout
+        wants_stall_detector = needs_stall_limit and reports_unanswered_probes()
+        has_outgoing_connections = any(not status.endpoint.startswith("inproc:") for status in self._endpoint_statuses)
+
+        if self._ignored_peers is not None or wants_stall_detector or has_outgoing_connections:
+            self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
+
+        if wants_stall_detector and self._monitor is not None:
+            self._stalls = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
+            self._losses = LossCounter() if config.kind == zmq.PUSH else None
+        elif needs_stall_limit:
+            # Stalls cannot be detected here, so fall back on the kernel's own timeout.
+            socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
+
+    def _prepare_sending(self) -> None:
         self._send_to_socket = sender_of(self.socket)
         if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
             is_router = self.config.kind == zmq.ROUTER
             self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
         self._choose_sender()
 
+    def _prepare_receiving(self) -> None:
         if self._machine.metered_peers(self.name) is not None:
             self._peer_meters = PeerMeters()
         self.receive = self._new_receiver()
@@ -113,14 +142,15 @@ class PatternSocket:
     def _new_receiver(self) -> Callable[[int], list[bytes]]:
         """Return the fastest receive function that provides all that this socket needs."""
         config = self.config
-        seen = None if self._peer_meters is None else self._peer_meters.seen
+        # For the meters, the function records each sender's routing id and file descriptor in this dict.
+        recent_senders = None if self._peer_meters is None else self._peer_meters.seen
         is_named = config.names_callers and config.authenticates
-        if seen is not None and not is_named and not config.gives_views:
-            return router_receiver_of(self.socket, config.longest_frame, seen)
+        if recent_senders is not None and not is_named and not config.gives_views:
+            return router_receiver_of(self.socket, config.longest_frame, recent_senders)
         receive = receiver_of(self.socket, config.longest_frame, config.gives_views)
-        if seen is None and not is_named:
+        if recent_senders is None and not is_named:
             return receive
-        return with_routing_id(self.socket, receive, seen, is_named=is_named)
+        return with_routing_id(self.socket, receive, recent_senders, is_named=is_named)
 
     def subscribe(self, topic: bytes) -> None:
         self.socket.set(zmq.SUBSCRIBE, topic)
@@ -132,98 +162,13 @@ class PatternSocket:
             self.read_events()
             if self._send_buffer is not None and linger_ms != 0:
                 self._send_buffer.flush_for(self.config.linger_ms / 1000)
-        for status in self._statuses:
+        for status in self._endpoint_statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
                 status.check_established()
             status.reset()
         self._close_monitor()
         self._backlog = None
         self.socket.close(linger_ms)
-
-    # -- faults --------------------------------------------------------------------------------------------------------
-
-    def read_events(self) -> None:
-        if self._monitor is None:
-            return
-        for address, event, value in self._monitor.events():
-            for observer in (self._ignored, self._stalls, self._losses):
-                if observer is None:
-                    continue
-                if event == zmq.Event.ACCEPTED:
-                    observer.accepted(value)
-                elif event == zmq.Event.DISCONNECTED:
-                    observer.closed(value)
-            status = status_of(self._statuses, address)
-            if status is not None:
-                status.receive_event(event, value)
-            self.wants_next_message = True
-
-    def is_connected(self) -> bool:
-        """Whether at least one outgoing connection has completed its handshake and is still open."""
-        self.read_events()
-        return any(status.meter is not None for status in self._statuses)
-
-    def health(self) -> ConnectionHealth:
-        """Return the state of the outgoing connections. Those that cannot be observed are assumed to work."""
-        if self._monitor is None:
-            return ConnectionHealth(is_established=True, ended_at=-math.inf)
-        self.read_events()
-        readings = [status.meter.read() for status in self._statuses if status.meter is not None]
-        return ConnectionHealth(
-            is_established=bool(readings),
-            ended_at=max(status.ended_at for status in self._statuses),
-            is_unreachable=any(counters is not None and counters.unanswered_s > 0 for counters in readings),
-        )
-
-    def note_message(self, *, is_valid: bool) -> None:
-        """Record that a complete message has arrived. The driver calls this while ``wants_next_message`` is set."""
-        self._has_message_since_sample = True
-        if not all(status.is_verified for status in self._statuses):
-            self.read_events()
-            for status in self._statuses:
-                if status.meter is not None or self._monitor is None:
-                    status.receive_message(is_valid=is_valid)
-        self.wants_next_message = not is_valid
-
-    def faults(self) -> Iterator[str]:
-        """Yield a description of the last fault of each failing endpoint."""
-        self.read_events()
-        for status in self._statuses:
-            if status.fault is not None:
-                yield f"{status.endpoint}: {status.fault.value}"
-
-    def _attach_monitor(self, socket: Socket) -> None:
-        """Create the monitor if anything needs it, and the helpers that depend on it, before the socket connects."""
-        config = self.config
-        listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
-        may_stall = listens_on_tcp and config.kind != zmq.SUB and zmq.TCP_MAXRT not in (config.options or {})
-        detects_stalls = may_stall and reports_unanswered_probes()
-        connects = any(not status.endpoint.startswith("inproc:") for status in self._statuses)
-        if self._ignored is not None or detects_stalls or connects:
-            self._monitor = SocketMonitor.attach(socket)
-        if detects_stalls and self._monitor is not None:
-            self._stalls = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
-            self._losses = LossCounter() if config.kind == zmq.PUSH else None
-        elif may_stall:
-            # Stalls cannot be detected here, so fall back on the kernel's own timeout.
-            socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
-
-    def _maintain_connections(self) -> None:
-        """Retry rejected connections, close dead ones, and count the messages that were lost with them."""
-        self.read_events()
-        now = time.monotonic()
-        for status in self._statuses:
-            if status.needs_reconnect(now):
-                status.reset()
-                self.config.reconnect(self.socket, status.endpoint)
-        if self._stalls is not None:
-            workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()
-            self._stalls.check(now, workers)
-            self._choose_sender()
-        if self._losses is not None:
-            self._machine.count_lost(self.name, self._losses.take_lost())
-        if self._send_buffer is not None:
-            self._flush(now, self._send_buffer)
 
     def _close_monitor(self) -> None:
         if self._losses is not None:
@@ -234,12 +179,111 @@ class PatternSocket:
             self._monitor.close()
             self._monitor = None
 
-    def _warn_of_ignored(self, ignored: IgnoredPeers, heard: dict[bytes, int]) -> None:
-        for routing_id, descriptor in heard.items():
+    # -- the state of the connections ----------------------------------------------------------------------------------
+
+    def read_events(self) -> None:
+        """Pass the monitor's new events to the helpers, and to the status of the endpoint that they concern."""
+        if self._monitor is None:
+            return
+        for address, event, value in self._monitor.events():
+            # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
+            for observer in (self._ignored_peers, self._stalls, self._losses):
+                if observer is None:
+                    continue
+                if event == zmq.Event.ACCEPTED:
+                    observer.accepted(value)
+                elif event == zmq.Event.DISCONNECTED:
+                    observer.closed(value)
+            status = status_of(self._endpoint_statuses, address)
+            if status is not None:
+                status.receive_event(event, value)
+            self.wants_next_message = True
+
+    def is_connected(self) -> bool:
+        """Whether at least one outgoing connection has completed its handshake and is still open."""
+        self.read_events()
+        return any(status.meter is not None for status in self._endpoint_statuses)
+
+    def health(self) -> ConnectionHealth:
+        """Return the state of the outgoing connections. Those that cannot be observed are assumed to work."""
+        if self._monitor is None:
+            return ConnectionHealth(is_established=True, ended_at=-math.inf)
+        self.read_events()
+        readings = [status.meter.read() for status in self._endpoint_statuses if status.meter is not None]
+        return ConnectionHealth(
+            is_established=bool(readings),
+            ended_at=max(status.ended_at for status in self._endpoint_statuses),
+            is_unreachable=any(counters is not None and counters.unanswered_s > 0 for counters in readings),
+        )
+
+    def note_message(self, *, is_valid: bool) -> None:
+        """Record that a complete message has arrived. A valid one proves that the peer uses the same pattern."""
+        self._has_message_since_sample = True
+        if not all(status.is_verified for status in self._endpoint_statuses):
+            self.read_events()
+            for status in self._endpoint_statuses:
+                if status.meter is not None or self._monitor is None:
+                    status.receive_message(is_valid=is_valid)
+        self.wants_next_message = not is_valid
+
+    def faults(self) -> Iterator[str]:
+        """Yield a description of the last fault of each failing endpoint."""
+        self.read_events()
+        for status in self._endpoint_statuses:
+            if status.fault is not None:
+                yield f"{status.endpoint}: {status.fault.value}"
+
+    # -- periodic checks -----------------------------------------------------------------------------------------------
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether the driver must call ``sample`` periodically, to check this socket's connections."""
+        return self._monitor is not None or self._peer_meters is not None
+
+    def sample(self) -> list[Progress]:
+        """Do the periodic upkeep of the connections, and return the progress of large messages since the last call."""
+        self._maintain_connections()
+        if self._peer_meters is not None:
+            if self._ignored_peers is not None:
+                self._warn_of_duplicate_ids(self._ignored_peers, self._peer_meters.seen)
+            return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
+
+        # Without meters for a ROUTER's peers, all outgoing connections are reported together.
+        samples = [status.meter.sample() for status in self._endpoint_statuses if status.meter is not None]
+        # Reporting received bytes postpones the state machine's timeouts. So report none if a complete message has
+        # arrived since the last sample: the machine has already seen that message, and may have rejected it.
+        received_bytes = 0 if self._has_message_since_sample else sum(received for received, _ in samples)
+        sent_bytes = sum(sent for _, sent in samples)
+        self._has_message_since_sample = False
+        self.wants_next_message = True
+        return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
+
+    def _maintain_connections(self) -> None:
+        """Retry rejected connections, close dead ones, and count the messages that were lost with them."""
+        self.read_events()
+        now = time.monotonic()
+        for status in self._endpoint_statuses:
+            if status.needs_reconnect(now):
+                status.reset()
+                self.config.reconnect(self.socket, status.endpoint)
+        if self._stalls is not None:
+            workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()
+            self._stalls.check(now, workers)
+            self._choose_sender()
+        if self._losses is not None:
+            self._machine.count_lost(self.name, self._losses.take_lost())
+        if self._send_buffer is not None:
+            self._flush_send_buffer(now, self._send_buffer)
+
+    def _warn_of_duplicate_ids(self, ignored: IgnoredPeers, recent_senders: dict[bytes, int]) -> None:
+        """Log a warning if some peer sends messages that the ROUTER never delivers."""
+        for routing_id, descriptor in recent_senders.items():
             ignored.heard(descriptor, routing_id)
         now = time.monotonic()
-        if now >= self._warn_of_ignored_at and ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read()):
-            self._warn_of_ignored_at = now + WARNING_INTERVAL_S
+        if now >= self._warn_of_duplicate_ids_at and ignored.find(
+            now, lambda descriptor: TrafficMeter(descriptor).read()
+        ):
+            self._warn_of_duplicate_ids_at = now + WARNING_INTERVAL_S
             logger.warning(
                 "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
             )
@@ -255,7 +299,7 @@ class PatternSocket:
             self._choose_sender()
         return is_buffered
 
-    def _flush(self, now: float, buffer: SendBuffer) -> None:
+    def _flush_send_buffer(self, now: float, buffer: SendBuffer) -> None:
         buffer.flush()
         self._choose_sender()
         if buffer.dropped and now >= self._warn_of_drops_at:
@@ -284,24 +328,6 @@ class PatternSocket:
             self._losses.sent(frames)
         elif self._stalls is not None:
             self._stalls.sent(frames)
-
-    # -- messages in transit -------------------------------------------------------------------------------------------
-
-    def sample(self) -> list[Progress]:
-        """Return how many bytes of large, incomplete messages have been transferred since the last call."""
-        self._maintain_connections()
-        if self._peer_meters is not None:
-            if self._ignored is not None:
-                self._warn_of_ignored(self._ignored, self._peer_meters.seen)
-            return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
-        samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
-        # Reporting received bytes postpones the state machine's timeouts. So report none if a complete message has
-        # arrived since the last sample: the machine has already seen that message, and may have rejected it.
-        received_bytes = 0 if self._has_message_since_sample else sum(received for received, _ in samples)
-        sent_bytes = sum(sent for _, sent in samples)
-        self._has_message_since_sample = False
-        self.wants_next_message = True
-        return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
 
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 

@@ -14,7 +14,8 @@ from tests.support.directed import directed, ephemeral
 from tests.support.former_writers import KEY, add_former_writers
 from tests.support.real_meshes import node_of
 from zmesh.node.control.thread import clear_caches
-from zmesh.testing.storage import SimulatedJournal, SimulatedShardsDisk
+from zmesh.testing.storage.message_journal import SimulatedJournal
+from zmesh.testing.storage.shards import SimulatedShardsDisk
 
 N = 4
 SETTINGS = {

@@ -8,7 +8,8 @@ from tests.support.directed import directed, knows
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.crdt import SHARDS
 from zmesh.state.weak.access_check import HAND_OVER_S
-from zmesh.testing.storage import SimulatedReplicaStorage, SimulatedShardsDisk
+from zmesh.testing.storage.raft_replica import SimulatedReplicaStorage
+from zmesh.testing.storage.shards import SimulatedShardsDisk
 
 HUB = b'[hubs]\nnodes = ["hub"]\nmay.do = "everything"\n'
 OPEN = b'[everyone]\nmay.do = "everything"\n'

@@ -25,7 +25,7 @@ from zmesh.state.weak.store import WeakStore
 from zmesh.testing import Place, Simulation, StateSnapshot, direct, inspect_node
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.simulation import Main, program
-from zmesh.testing.storage import SimulatedShards, SimulatedShardsDisk
+from zmesh.testing.storage.shards import SimulatedShards, SimulatedShardsDisk
 
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 

@@ -15,7 +15,7 @@ from tests.support.directed import DirectedMesh, DirectedNode, directed
 from zmesh.node.own_record import OwnRecord
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.recovery import recovered_id
-from zmesh.testing.storage import SimulatedReplicaStorage
+from zmesh.testing.storage.raft_replica import SimulatedReplicaStorage
 
 TAKEOVER_S = 2.0  # docs/reference/machines.md
 

@@ -18,7 +18,7 @@ from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.placement import EpochPlanner
 from zmesh.state.weak import store as weak_store
 from zmesh.testing import Place, Simulation, direct, inspect_node
-from zmesh.testing.storage import SimulatedShardsDisk
+from zmesh.testing.storage.shards import SimulatedShardsDisk
 
 HERE = "a"
 ELSEWHERE = next(key for key in "bcdefgh" if shard_of(key) != shard_of("a"))  # two shards

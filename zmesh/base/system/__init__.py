@@ -5,6 +5,7 @@ Where a system lacks a whole feature, a constant such as ``CAN_FORK`` says so.
 
     common.py              the types of the interface, and the code that all systems share
     posix.py               Linux and macOS. Its docstrings define the interface
+    posix_terminal.py      standard input and output on Linux and macOS
     windows/               Windows
     network_interfaces.py  this machine's addresses, and their changes. It is slow to import, so import it by its name
 """
@@ -23,3 +24,4 @@ if sys.platform == "win32":
     from zmesh.base.system.windows.sockets import *
 else:
     from zmesh.base.system.posix import *
+    from zmesh.base.system.posix_terminal import *

@@ -26,19 +26,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zmesh.base.system.common import (
-    INPUT_READ_BYTES,
-    DiskSpace,
-    FileAccess,
-    InputReader,
-    Poll,
-    SelectorPoll,
-    TcpCounters,
-    set_option,
-)
+from zmesh.base.system.common import DiskSpace, FileAccess, Poll, SelectorPoll, TcpCounters, set_option
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -135,8 +125,14 @@ def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
 
 _SO_ATTACH_FILTER: Final = 26  # asm-generic/socket.h
 _SO_DETACH_FILTER: Final = 27
-# Classic BPF, which gets the TCP header: load the flags; if SYN is set, drop the segment, and else keep it.
-_DROP_SYN: Final = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF))
+# The kernel runs this classic BPF program on the header of each TCP segment. An instruction consists of an opcode, the
+# numbers of instructions to skip if its test is true and if it is false, and an operand.
+_DROP_SYN: Final = (
+    (0x30, 0, 0, 13),  # Load byte 13, which has the flags.
+    (0x45, 0, 1, 0x02),  # Skip the next instruction unless SYN is set.
+    (0x06, 0, 0, 0),  # Drop the segment.
+    (0x06, 0, 0, 0xFFFFFFFF),  # Keep the whole segment.
+)
 
 
 def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
@@ -147,9 +143,9 @@ def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
         listener.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
         return
     program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))
-    listener.setsockopt(
-        socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), program.buffer_info()[0])
-    )
+    address, _ = program.buffer_info()
+    sock_fprog = struct.pack("HP", len(_DROP_SYN), address)
+    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)
 
 
 # ``struct tcp_info`` in linux/tcp.h: retransmits, probes, unacked, last_data_recv, last_ack_recv, bytes_acked,
@@ -168,14 +164,26 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
     with suppress(OSError, struct.error):
         if hasattr(socket, "TCP_CONNECTION_INFO"):
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONNECTION_INFO, 256)
-            segment, queued, transmitted, retransmitted, received = _MACOS_TCP_INFO.unpack_from(info)
-            return TcpCounters(received, transmitted - retransmitted, queued > segment)
+            segment_bytes, queued_bytes, transmitted, retransmitted, received = _MACOS_TCP_INFO.unpack_from(info)
+            has_send_queue = queued_bytes > segment_bytes
+            return TcpCounters(received, transmitted - retransmitted, has_send_queue)
+
         if hasattr(socket, "TCP_INFO") and sys.platform == "linux":  # other systems have another structure
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            retransmits, probes, segments, *silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info)
-            unanswered_s = min(silent_ms) / 1000 if retransmits + probes >= _UNANSWERED_ATTEMPTS else 0.0
-            has_unacknowledged = unsent > 0 or segments > 0
-            has_send_queue = unsent > 0 or segments > 1
+            (
+                retransmits,
+                probes,
+                segments_in_flight,
+                since_last_data_ms,
+                since_last_ack_ms,
+                acknowledged,
+                received,
+                unsent_bytes,
+            ) = _TCP_INFO.unpack(info)
+            is_peer_silent = retransmits + probes >= _UNANSWERED_ATTEMPTS
+            unanswered_s = min(since_last_data_ms, since_last_ack_ms) / 1000 if is_peer_silent else 0.0
+            has_unacknowledged = unsent_bytes > 0 or segments_in_flight > 0
+            has_send_queue = unsent_bytes > 0 or segments_in_flight > 1
             return TcpCounters(received, acknowledged, has_send_queue, unanswered_s, has_unacknowledged)
     return None
 
@@ -432,6 +440,7 @@ def try_lock(name: str) -> ExitStack | None:
     with ExitStack() as held:
         try:
             if has_abstract_sockets():
+                # Only one socket at a time can be bound to a name, so the name serves as the lock.
                 held.enter_context(socket.socket(socket.AF_UNIX)).bind(abstract_address(name))
             else:
                 _lock_temporary_file(name, held)
@@ -443,6 +452,7 @@ def try_lock(name: str) -> ExitStack | None:
 
 
 def _lock_temporary_file(name: str, held: ExitStack) -> None:
+    """Create and lock a temporary file. Closing ``held`` removes the file, and releases the lock."""
     import tempfile
 
     path = Path(tempfile.gettempdir(), name)
@@ -516,26 +526,6 @@ def path_of_bytes(data: bytes) -> Iterator[str]:
             file.write(data)
             file.flush()
             yield file.name
-
-
-def run_queue_waits() -> tuple[float, int]:
-    """For how many seconds, and how often, this thread has waited for a CPU. Zeros if the system does not tell."""
-    try:
-        descriptor = os.open(f"{PROC}/thread-self/schedstat", os.O_RDONLY)
-        try:
-            _, waited_ns, waits = os.read(descriptor, 128).split()
-        finally:
-            os.close(descriptor)
-        return int(waited_ns) / 1e9, int(waits)
-    except (OSError, ValueError):
-        return 0.0, 0
-
-
-def trim_heap() -> None:
-    """Return the free pages of the heap to the system. Only glibc needs to be asked."""
-    trim = c_function("malloc_trim")
-    if trim is not None:
-        trim(0)
 
 
 # -- disks -------------------------------------------------------------------------------------------------------------
@@ -706,6 +696,9 @@ def process_age_s(pid: int) -> float:
     return 0.0
 
 
+# -- descendants and signals -------------------------------------------------------------------------------------------
+
+
 def adopt_orphans() -> None:
     """Become the parent of orphaned descendants, if the system allows it. The caller must then reap them."""
     prctl = c_function("prctl")
@@ -719,6 +712,7 @@ def mark_descendants() -> int | None:
     The mark is a random value of an unused resource limit, which children inherit. Returns the mark, or None if the
     system does not support this.
     """
+    # The mark is in the upper half of the range, far above any real limit that ``signal_marked`` could mistake for it.
     mark = sys.maxsize - int.from_bytes(os.urandom(8)) % (sys.maxsize // 2)
     with suppress(AttributeError, OSError, ValueError):
         resource.prlimit(0, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
@@ -740,7 +734,10 @@ def _is_in_session(pid: int, session: int) -> bool:
 
 
 def signal_marked(mark: int, session: int, signum: int, spared: int) -> bool:
-    """Signal the processes of a session that have the mark of ``mark_descendants``. Returns whether there were any."""
+    """Signal the processes of a session that have the mark of ``mark_descendants``. Returns whether there were any.
+
+    The process with the id ``spared`` is skipped.
+    """
     has_found = False
     for pid in sorted(process_parents().keys() - {spared}):
         with suppress(OSError):  # it has ended, or belongs to another user
@@ -751,11 +748,34 @@ def signal_marked(mark: int, session: int, signum: int, spared: int) -> bool:
 
 
 def wait_for_signal(signums: Sequence[int]) -> tuple[int, bool]:
-    """Take one of these blocked signals. Also returns whether the kernel has sent it, as it does for a terminal."""
+    """Wait for one of these blocked signals. Return its number, and whether the kernel sent it, as for Ctrl-C."""
     if not hasattr(signal, "sigwaitinfo"):
         return signal.sigwait(signums), False
     info = signal.sigwaitinfo(signums)
     return info.si_signo, info.si_code > 0
+
+
+# -- CPU time and memory -----------------------------------------------------------------------------------------------
+
+
+def run_queue_waits() -> tuple[float, int]:
+    """For how many seconds, and how often, this thread has waited for a CPU. Zeros if the system does not tell."""
+    try:
+        descriptor = os.open(f"{PROC}/thread-self/schedstat", os.O_RDONLY)
+        try:
+            _, waited_ns, waits = os.read(descriptor, 128).split()
+        finally:
+            os.close(descriptor)
+        return int(waited_ns) / 1e9, int(waits)
+    except (OSError, ValueError):
+        return 0.0, 0
+
+
+def trim_heap() -> None:
+    """Return the free pages of the heap to the system. Only glibc needs to be asked."""
+    trim = c_function("malloc_trim")
+    if trim is not None:
+        trim(0)
 
 
 def thread_cpu_ticks(pid: int) -> dict[int, int]:
@@ -774,6 +794,8 @@ def resident_bytes() -> int:
     unit_bytes = 1 if sys.platform == "darwin" else 1024
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
+
+# -- file descriptors --------------------------------------------------------------------------------------------------
 
 CAN_RAISE_FILE_LIMIT: Final[bool] = True
 # The hard limit of macOS is infinite, but the soft limit must not exceed OPEN_MAX.
@@ -839,16 +861,16 @@ def is_output_of_container(status: os.stat_result) -> bool:
         return False
 
 
-def clock_with_sleep() -> Callable[[], float]:
-    """A monotonic clock that counts the time in which the machine sleeps, as ``time.monotonic`` does not."""
-    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS counts sleep in the latter
-    return partial(time.clock_gettime, clock)
-
-
 # -- the machine and its network ---------------------------------------------------------------------------------------
 
 _ROUTE_CHANGES: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR
 _UUID_BYTES: Final = 37
+
+
+def clock_with_sleep() -> Callable[[], float]:
+    """A monotonic clock that counts the time in which the machine sleeps, as ``time.monotonic`` does not."""
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS counts sleep in the latter
+    return partial(time.clock_gettime, clock)
 
 
 def boot_identity() -> bytes:
@@ -889,138 +911,3 @@ ADDRESS_COMMAND: Final = "`ip address`, or `ifconfig` on a Mac"
 DISCOVERY_ADVICE: Final = (
     "allow your terminal in System Settings > Privacy & Security > Local Network" if sys.platform == "darwin" else ""
 )
-
-
-# -- the terminal ------------------------------------------------------------------------------------------------------
-
-# A write to standard output fails with one of these errors if its pipe or terminal is gone.
-READER_GONE_ERRORS: Final = (errno.EPIPE, errno.EIO)
-
-_original_modes: dict[int, list[Any]] = {}  # This maps the descriptor of each changed terminal to its original mode.
-
-
-def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
-    """Whether a user can type here and see the output: both are terminals, and this is the foreground job."""
-    if not (stdin.isatty() and stdout.isatty()) or os.environ.get("TERM", "dumb") == "dumb":
-        return False
-    return _in_foreground(stdin.fileno())
-
-
-def quote_program(path: str) -> str:
-    """A program's path, as the user types it to begin a shell command."""
-    return quote_argument(path)
-
-
-def quote_argument(argument: str) -> str:
-    """A path or a requirement, as the user types it after a program's name."""
-    import shlex
-
-    return shlex.quote(argument)
-
-
-def prepare_output() -> None:
-    """Make standard output accept escape sequences and UTF-8. Only Windows has to be asked."""
-
-
-def write_to_terminal(descriptor: int, data: bytes) -> int:
-    """Write bytes in the encoding of the standard streams. Returns how many were written."""
-    return os.write(descriptor, data)
-
-
-def input_reader(descriptor: int, requests: socket.socket | None) -> InputReader:
-    """A reader of standard input. While it waits, debuggers can ask it for a line on the socket ``requests``."""
-    return _WaitingReader(descriptor, requests)
-
-
-class _WaitingReader:
-    """Waits for the input and for a pipe, to which ``stop`` writes."""
-
-    def __init__(self, descriptor: int, requests: socket.socket | None) -> None:
-        self._descriptor = descriptor
-        self._requests = requests
-        self._wake_reader, self._wake_writer = os.pipe()
-
-    def read(self) -> bytes | None:
-        while True:
-            watched = [self._descriptor, self._wake_reader]
-            if self._requests is not None:
-                watched.append(self._requests.fileno())
-            readable = wait_for_input(watched)
-            if self._wake_reader in readable:
-                return None
-            if self._requests is None or self._requests.fileno() not in readable:
-                break
-            _serve_request(self._descriptor, self._wake_reader, self._requests)
-        try:
-            return os.read(self._descriptor, INPUT_READ_BYTES)
-        except OSError:  # EIO means that the terminal hung up, so there is no more input.
-            return b""
-
-    def stop(self) -> None:
-        os.write(self._wake_writer, b"w")  # Closing is not enough, because a forked process may have a copy.
-        os.close(self._wake_writer)
-
-    def close(self) -> None:
-        os.close(self._wake_reader)
-
-
-def _serve_request(descriptor: int, wake: int, requests: socket.socket) -> None:
-    """Read a line for a debugger. The terminal itself echoes and edits that line, because the loop may be blocked."""
-    import termios
-
-    _, descriptors, _, _ = socket.recv_fds(requests, 1, 1)
-    if not descriptors:  # This process has too many open files.
-        return
-    with socket.socket(fileno=descriptors[0]) as reader, suppress(OSError, termios.error):
-        mode = termios.tcgetattr(descriptor)
-        termios.tcsetattr(descriptor, termios.TCSANOW, _original_modes.get(descriptor, mode))
-        try:
-            is_typed = wait_for_input((descriptor, wake, reader.fileno())) == [descriptor]
-            line = os.read(descriptor, INPUT_READ_BYTES) if is_typed else b""
-        finally:
-            termios.tcsetattr(descriptor, termios.TCSANOW, mode)
-        reader.sendall(line)
-
-
-@contextmanager
-def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
-    """Read single characters without echo. Ctrl-C and Ctrl-Z still work, and ``fg`` shows the typed line again."""
-    import termios
-    import tty
-
-    _original_modes[descriptor] = termios.tcgetattr(descriptor)
-
-    def enter() -> None:
-        if _in_foreground(descriptor):
-            # TCSAFLUSH would discard the characters that were typed earlier.
-            tty.setcbreak(descriptor, termios.TCSADRAIN)
-
-    def resumed(_signum: int, _frame: FrameType | None) -> None:
-        enter()
-        redraw()
-
-    previous = signal.signal(signal.SIGCONT, resumed)
-    enter()
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGCONT, previous)
-        restore_terminals()
-
-
-def restore_terminals() -> None:
-    """Restore the original modes of all terminals. Also called before an exit that runs no ``finally``."""
-    while _original_modes:
-        import termios
-
-        descriptor, attributes = _original_modes.popitem()
-        if _in_foreground(descriptor):
-            with suppress(termios.error):  # it hung up, so there is nothing to restore
-                termios.tcsetattr(descriptor, termios.TCSADRAIN, attributes)
-
-
-def _in_foreground(descriptor: int) -> bool:
-    try:
-        return os.tcgetpgrp(descriptor) == os.getpgrp()
-    except OSError:  # not our controlling terminal, or gone: changing its mode could stop us with SIGTTOU
-        return False

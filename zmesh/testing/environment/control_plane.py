@@ -6,6 +6,9 @@ The control plane finds out which nodes are members of the mesh, and which have 
 
 Two nodes first exchange a ``SimulatedHandshake`` with their addresses and their *rulings*, the signed decisions of the
 certificate authority. After that, they send each other a ``ControlFrame`` for each membership message.
+
+A node's *record* is its description of itself, and its *contact* is the part that is needed to dial it. Its *view* is
+the set of members that it knows. ``base/records.py`` explains the signed statements, such as ``Alive``.
 """
 
 from __future__ import annotations
@@ -49,13 +52,12 @@ INTRODUCTION_PORT: Final = 7650
 CONTROL_PORT: Final = 7651
 DATA_PORT: Final = 7652
 PUBLISH_PORT: Final = 7653
-PORTS: Final = (INTRODUCTION_PORT, CONTROL_PORT, DATA_PORT, PUBLISH_PORT)
 # A probe of a port is answered after this time.
 ROUND_TRIP_S: Final = 0.003
 # This many kinds of messages may wait for one connection.
 MAX_WAITING: Final = 64
 # This many verified signatures are remembered.
-MAX_CHECKED: Final = 1 << 20
+MAX_VERIFIED: Final = 1 << 20
 
 
 def key_of(name: str) -> bytes:
@@ -66,8 +68,29 @@ def key_of(name: str) -> bytes:
 def make_record(node_id: str, incarnation: int, address: str, version: int = 1) -> NodeRecord:
     """The record of a node at an address of the simulated network."""
     return NodeRecord(
-        node_id, incarnation, version, b"", address, (address,), *PORTS, has_policies=True, supports_activity=True
+        node_id=node_id,
+        incarnation=incarnation,
+        version=version,
+        certificate=b"",
+        machine=address,
+        hosts=(address,),
+        introduction_port=INTRODUCTION_PORT,
+        control_port=CONTROL_PORT,
+        data_port=DATA_PORT,
+        publish_port=PUBLISH_PORT,
+        has_policies=True,
+        supports_activity=True,
     )
+
+
+def _initial_record(host: Host, incarnation: int, client: bool, zone: str) -> NodeRecord:
+    """Return the record with which a simulated node starts. The node may change it before it joins."""
+    record = make_record(host.identity, incarnation, host.address)
+    # All hosts of one machine use the address of its first host as their machine id.
+    first_on_machine = host.world.machine(host.name)[0]
+    if first_on_machine is not host:
+        record = replace(record, machine=first_on_machine.address)
+    return replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
 
 
 class ControlFrame(Struct, frozen=True):
@@ -112,18 +135,18 @@ class SimulatedSignatures:
 
     def __init__(self) -> None:
         # These statements were found to be genuine, and need no second check.
-        self._checked: dict[bytes, Statement] = {}
+        self._verified: dict[bytes, Statement] = {}
 
     def sign(self, node_id: str, payload: bytes) -> bytes:
         return hashlib.blake2b(payload, key=node_id.encode()[:64], digest_size=64).digest()
 
-    def is_sound(self, author: Alive, statement: Statement) -> bool:
-        if self._checked.get(statement.signature) is statement:
+    def is_genuine(self, author: Alive, statement: Statement) -> bool:
+        if self._verified.get(statement.signature) is statement:
             return True
-        is_sound = statement.signature == self.sign(author.node_id, statement.payload())
-        if is_sound and len(self._checked) < MAX_CHECKED:
-            self._checked[statement.signature] = statement
-        return is_sound
+        is_genuine = statement.signature == self.sign(author.node_id, statement.payload())
+        if is_genuine and len(self._verified) < MAX_VERIFIED:
+            self._verified[statement.signature] = statement
+        return is_genuine
 
 
 class SimulatedSigner:
@@ -137,7 +160,7 @@ class SimulatedSigner:
         return self._signatures.sign(self._node_id, payload)
 
     def verify(self, author: Alive, statement: Statement) -> bool:
-        return self._signatures.is_sound(author, statement)
+        return self._signatures.is_genuine(author, statement)
 
 
 class ControlProcess(MachineProcess):
@@ -157,12 +180,8 @@ class ControlProcess(MachineProcess):
     ) -> None:
         self.node_id = host.identity
         self.rulings = rulings
-        record = make_record(self.node_id, incarnation, host.address)
-        first_on_machine = host.world.machine(host.name)[0]
-        if first_on_machine is not host:
-            record = replace(record, machine=first_on_machine.address)
-        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
-        own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
+        self.record = _initial_record(host, incarnation, client, zone)
+        own = Alive(contact_of(self.record), life=0, version=self.record.version, record_hash=b"", certificate=b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")
         data = encode_record(self.record)
@@ -175,6 +194,7 @@ class ControlProcess(MachineProcess):
         self.sent = self.received = 0
         self.addresses = StatedAddresses()
         self._probe_wait_s = settings.probe_wait_s
+        # This helper reports members to the rest of the node, as it does in a real control plane.
         self._notices = MemberNotices(
             self.addresses.route_of,
             self.addresses.fingerprint_of,
@@ -191,6 +211,7 @@ class ControlProcess(MachineProcess):
         return self.machine.view.members
 
     def awaited(self) -> set[str]:
+        """Return the nodes that should appear in the registry soon: new members, and those asked to admit this node."""
         return self._notices.awaited().union(self.machine.hosts())
 
     # -- inputs --------------------------------------------------------------------------------------------------------
@@ -216,7 +237,7 @@ class ControlProcess(MachineProcess):
             self.host.send(address, self._handshake(wants_answer=True))
 
     def find(self, node_id: str) -> None:
-        """Report the address of a member."""
+        """Look up a member's address, and report it to the rest of the node."""
         member = self.machine.view.members.get(node_id)
         if member is not None:
             self.addresses.address_of[node_id] = member.contact.hosts[0]
@@ -277,6 +298,7 @@ class ControlProcess(MachineProcess):
             case ProbePort(to):
                 self._probe_port(to)
             case NotifyMember(kind, alive, reason, has_ended):
+                # In a large mesh, the node learns a member's address only once it has asked for it with ``find``.
                 if self.machine.view.is_small_mesh or alive.node_id in self.addresses.address_of:
                     self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
                 self._notices.member(kind, alive, reason, has_ended=has_ended)
@@ -334,7 +356,10 @@ class ControlProcess(MachineProcess):
 
 
 class SimulatedControl:
-    """The ``ControlPlaneApi`` of a simulated node."""
+    """The ``ControlPlaneApi`` of a simulated node. That protocol, in ``node/environment.py``, documents the methods.
+
+    Most methods forward to the ``ControlProcess``. Those for features that are not simulated return a constant.
+    """
 
     def __init__(self, process: ControlProcess) -> None:
         self._process = process
@@ -362,6 +387,7 @@ class SimulatedControl:
         return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
+        """Ask the membership protocol to check whether a member is still alive."""
         process = self._process
         process.host.call(lambda now: process.perform_all(process.machine.check(now, node_id)))
 
@@ -390,18 +416,22 @@ class SimulatedControl:
         return self._process.machine.may_be_busy(node_id)
 
     def last_heard_ms(self, node_id: str) -> int | None:
+        """Return the wall-clock time of a node's last sign of life, or None if there has been none."""
         process = self._process
-        heard_ms = process.heard_ms.get(node_id)
+        last_message_ms = process.heard_ms.get(node_id)
         if node_id not in process.machine.view.members:
-            return heard_ms
-        since = process.machine.silent_since(node_id)
-        # If this node does not monitor the member, the neighbours that it hears vouch for it.
-        if since is None:
+            return last_message_ms
+
+        silent_since = process.machine.silent_since(node_id)
+        if silent_since is None:
+            # Other nodes monitor this member, and would report its failure. So a message from any node vouches for it.
             return max(process.heard_ms.values(), default=None)
-        if not heard_ms:
-            return heard_ms
-        silent_ms = round(1000 * (process.host.now - since))
-        return max(heard_ms, process.host.wall_ms - silent_ms)
+        if not last_message_ms:
+            return last_message_ms
+
+        # The failure detector may count the silence from a later time than the last message. Use the later of the two.
+        silent_ms = round(1000 * (process.host.now - silent_since))
+        return max(last_message_ms, process.host.wall_ms - silent_ms)
 
     def awaited(self) -> set[str]:
         return self._process.awaited()
@@ -419,7 +449,8 @@ class SimulatedControl:
 
     def statistics(self) -> ControlStatistics:
         process = self._process
-        met = len(process.addresses.address_of) or len(process.machine.hosts())
+        # Handshakes are not counted here, so the number of known peers stands in for them.
+        known_peers = len(process.addresses.address_of) or len(process.machine.hosts())
         view = process.machine.view
         return ControlStatistics(
             frames_sent=process.sent,
@@ -428,7 +459,7 @@ class SimulatedControl:
             keys_accepted=0,
             keys_refused=0,
             dials_opened=0,
-            introductions=met,
+            introductions=known_peers,
             enrolments=0,
             incidents=process.incidents.counts(),
             members=len(view),

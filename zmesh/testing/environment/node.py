@@ -39,7 +39,9 @@ from zmesh.testing.environment.data_plane import (
     SimulatedTransports,
 )
 from zmesh.testing.loop import VirtualLoop
-from zmesh.testing.storage import SimulatedMessages, SimulatedReplicaStorage, SimulatedShards
+from zmesh.testing.storage.message_journal import SimulatedMessages
+from zmesh.testing.storage.raft_replica import SimulatedReplicaStorage
+from zmesh.testing.storage.shards import SimulatedShards
 from zmesh.testing.world import Host
 
 SEARCH_INTERVAL_S: Final = 1.0

@@ -6,22 +6,14 @@ returns a ``Verdict``, which names the few operations that contradict each other
 - ``operations``: calls, the history that records them, and verdicts
 - ``linearizability``, ``causality`` and ``isolation``: one checker each
 - ``graph``: the search for cycles, which the last two share
+- ``store_models``, ``order_search`` and ``counterexamples``: the parts of the linearizability checker
 
 The imports with ``as`` are no public names, but pickles look for those classes here.
 """
 
 from zmesh.testing.histories.causality import check_causality
 from zmesh.testing.histories.isolation import Isolation, check_isolation
-from zmesh.testing.histories.linearizability import (
-    IMPOSSIBLE,
-    Effect,
-    LockModel,
-    Model,
-    RegisterModel,
-    check_linearizability,
-)
-from zmesh.testing.histories.linearizability import LockState as LockState
-from zmesh.testing.histories.linearizability import _Impossible as _Impossible
+from zmesh.testing.histories.linearizability import check_linearizability
 from zmesh.testing.histories.operations import (
     FAILED,
     UNKNOWN,
@@ -45,6 +37,9 @@ from zmesh.testing.histories.operations import (
     WriteVersion,
 )
 from zmesh.testing.histories.operations import NoResult as NoResult
+from zmesh.testing.histories.store_models import IMPOSSIBLE, Effect, LockModel, Model, RegisterModel
+from zmesh.testing.histories.store_models import LockState as LockState
+from zmesh.testing.histories.store_models import _Impossible as _Impossible
 
 __all__ = [
     "FAILED",

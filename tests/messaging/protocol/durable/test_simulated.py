@@ -20,7 +20,7 @@ from zmesh.messaging.protocol.durable.receiver import DurableReceiver, InboundSe
 from zmesh.messaging.protocol.durable.sender import DurableSender
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Draw, draw_scenario, run_trial
-from zmesh.testing.storage import CommitLog
+from zmesh.testing.storage.commit_log import CommitLog
 
 SEEDS = 100  # within which each missing rule must be noticed
 

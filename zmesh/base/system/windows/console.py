@@ -1,6 +1,6 @@
 """Standard input and output on Windows. Keys are translated to the bytes that a POSIX terminal would send.
 
-``posix.py`` documents the public functions that both systems have.
+``posix_terminal.py`` documents the public functions that both systems have.
 """
 
 from __future__ import annotations
