@@ -35,6 +35,8 @@ _log = logging.getLogger("zmesh.node")
 
 # This signal interrupts blocking code. SIGALRM and SIGUSR1 are avoided, because applications often use them.
 HANG_SIGNAL: Final = signal.SIGVTALRM
+# Once the kernel timer has expired, it repeats the signal at this interval of CPU time.
+TIMER_REPEAT_S: Final = 1.0
 MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
 # A job may block the event loop for at most this long, if another worker is available to run the function's jobs.
 MAX_BLOCK_S: Final = 60.0
@@ -43,6 +45,10 @@ MAX_BLOCK_S: Final = 60.0
 MAX_GIL_S: Final = 8.0
 # No job can run before this module is loaded. It loads all that the watchdog needs of jobs.
 JOBS_MODULE: Final = "zmesh.functions.jobs.execution"
+
+# ``_spared_until`` is a monotonic time, or one of these two values.
+NOT_SPARED: Final = 0.0
+IN_DEBUGGER: Final = inf
 
 
 class WorkerHung(Exception):
@@ -63,11 +69,13 @@ class HangWatchdog:
 
     # This limits how long a call or job without a deadline may block the event loop. A subclass sets a finite limit.
     _fallback_limit_s = inf
+    # A worker needs no kernel timer, because its supervisor sends the signal.
     _uses_kernel_timer = True
 
     def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
         """If ``is_strict`` is false, code may block beyond ``hang_timeout_s`` while its call or job has time left."""
         runtime = node_of(network).plane.runtime
+        # Tell the node how long a job may block the loop, so that it takes leases that last longer.
         runtime.max_block_s = 0.0 if is_strict else MAX_BLOCK_S + REPLACEMENT_S
         self._is_strict = is_strict
         self._registry = network.registry
@@ -76,21 +84,25 @@ class HangWatchdog:
         # A timeout of 0 means no limit. The limit cannot be shorter than the time that noticing a blocked loop takes.
         self._limit_s = max(self._timeout_s or inf, BLOCKED_CHECKS * self._timers.idle_interval_s)
         self._loop_thread = threading.get_ident()
+        # The CPU time of the loop's thread at the last tick or interruption.
+        self._cpu_time_s = 0.0
         self._begin_interval()
+
+    # -- on the event loop ---------------------------------------------------------------------------------------------
 
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # ``_spared_until`` is 0 without extra time, and infinite in a debugger.
         # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. This must be decided in advance,
         # because a pydevd breakpoint also pauses the control thread, which normally grants extra time.
-        self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
+        self._spared_until = IN_DEBUGGER if "pydevd" in sys.modules and not self._is_strict else NOT_SPARED
         # The next signal is sent when the loop has been blocked for this long.
         self._signal_after_s = self._limit_s
         self._has_logged = False
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
+        """Watch the event loop for the duration of the block."""
         signal.signal(HANG_SIGNAL, self._interrupt)
         blocked_loop_callbacks[self._loop_thread] = self._on_blocked
         self._tick(time.monotonic())
@@ -107,8 +119,10 @@ class HangWatchdog:
         """Restart the kernel timer, and return the time of the next tick. This method runs on the event loop."""
         self._begin_interval()
         self._cpu_time_s = time.thread_time()
-        signal.setitimer(signal.ITIMER_VIRTUAL, min(self._limit_s, MAX_TIMER_S), 1.0)
+        signal.setitimer(signal.ITIMER_VIRTUAL, min(self._limit_s, MAX_TIMER_S), TIMER_REPEAT_S)
         return self._timers.next_idle_check(now)
+
+    # -- on the control thread -----------------------------------------------------------------------------------------
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
         """Log the stack of code that blocks the event loop, and interrupt the code when its time is up.
@@ -116,10 +130,10 @@ class HangWatchdog:
         This method runs on the control thread. It cannot report an incident, because that requires the event loop.
         """
         is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
-        if is_near_limit and not self._is_strict and self._spared_until != inf:
+        if is_near_limit and not self._is_strict and self._spared_until != IN_DEBUGGER:
             self._spared_until = self._extra_time_until(frame)
 
-        is_debugging = self._spared_until == inf
+        is_debugging = self._spared_until == IN_DEBUGGER
         if blocked_s >= self._limit_s and not is_debugging and not self._has_logged:
             self._has_logged = True
             stack = format_stack(frame_stack(frame))
@@ -128,53 +142,65 @@ class HangWatchdog:
         self._enforce(blocked_s)
 
     def _extra_time_until(self, innermost: FrameType | None) -> float:
-        """Return the monotonic time until which the blocking code must not be interrupted.
+        """Decide whether the blocking code gets extra time, and return the new value of ``_spared_until``.
 
-        ``innermost`` is the code's current stack frame. Returns 0 if the running call or job is out of time. Returns
-        infinity if the code is paused in a debugger.
+        The code gets one more step of ``MAX_GIL_S`` if its job or request has not reached its deadline.
         """
         now = time.monotonic()
-        deadline = self._ticked_at + self._fallback_limit_s
-        # Walk outwards to the frame of the job or the request that is running, and take its deadline.
+        deadline = self._deadline_of_running_code(innermost, now)
+        if deadline is None:
+            return IN_DEBUGGER
+        return now + MAX_GIL_S if now < deadline else NOT_SPARED
+
+    def _deadline_of_running_code(self, innermost: FrameType | None, now: float) -> float | None:
+        """Search the stack outwards for a job or a request, and return its deadline. Returns None in a debugger."""
+        block_deadline = self._ticked_at + self._fallback_limit_s
         for frame, _ in walk_stack(innermost):
             if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
-                return inf
+                return None
             if JOBS_MODULE in sys.modules:
-                from zmesh.functions.jobs.diagnostics.labels import read_label
-                from zmesh.functions.jobs.replay.arguments import fix_arguments
-
                 # The validation of a job's arguments always has a limit, so that one bad job cannot stop its queue.
-                if frame.f_code is fix_arguments.__code__:
-                    deadline = self._ticked_at + MAX_BLOCK_S
-                # A job's frame has a name that encodes the job's function and deadline.
-                label = read_label(frame.f_code.co_name)
-                if label:
-                    has_other_worker = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
-                    if has_other_worker:
-                        deadline = self._ticked_at + MAX_BLOCK_S
-                    deadline = min(label.deadline, deadline)
-                    break
-            message = None if is_user_file(frame.f_code.co_filename) else handled_message(frame)
-            remaining_s = message.remaining_s if isinstance(message, AgentMessage) else None
+                if _validates_job_arguments(frame):
+                    block_deadline = self._ticked_at + MAX_BLOCK_S
+                job_deadline = self._job_deadline(frame, block_deadline)
+                if job_deadline is not None:
+                    return job_deadline
+            remaining_s = _request_time_left_s(frame)
             if remaining_s is not None:
-                deadline = now + remaining_s
-                break
-        return now + MAX_GIL_S if now < deadline else 0.0
+                return now + remaining_s
+        return block_deadline
+
+    def _job_deadline(self, frame: FrameType, block_deadline: float) -> float | None:
+        """Return until when the job of this frame may block the loop, or None if the frame is not a job's."""
+        from zmesh.functions.jobs.diagnostics.labels import read_label
+
+        # A job runs below a frame whose name, the *label*, encodes the job's function and deadline.
+        label = read_label(frame.f_code.co_name)
+        if label is None:
+            return None
+        has_other_worker = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
+        if has_other_worker:
+            return min(label.deadline, self._ticked_at + MAX_BLOCK_S)
+        return min(label.deadline, block_deadline)
 
     def _enforce(self, blocked_s: float) -> None:
         """Send the signal unless the code has extra time. Repeat it after each further ``_limit_s`` of blocking."""
-        if blocked_s >= self._signal_after_s and not self._spared_until:
+        if blocked_s >= self._signal_after_s and self._spared_until == NOT_SPARED:
             self._signal_after_s = blocked_s + self._limit_s
             signal.pthread_kill(self._loop_thread, HANG_SIGNAL)
 
+    # -- in the signal handler -----------------------------------------------------------------------------------------
+
     def _is_due(self) -> bool:
         """Whether the signal that has just arrived should interrupt the running code."""
+        # ``_enforce`` raises ``_signal_after_s`` whenever it sends the signal.
         was_sent_by_enforce = self._signal_after_s > self._limit_s
         # The kernel timer counts the CPU time of all threads, but only that of the loop's thread shows a hang.
         is_late = was_sent_by_enforce or time.thread_time() - self._cpu_time_s >= self._limit_s
         return is_late and time.monotonic() >= self._spared_until
 
     def _interrupt(self, _signum: int, frame: FrameType | None) -> None:
+        """Raise ``WorkerHung`` in the code that the signal has interrupted, if that code is out of time."""
         caller = calling_frame(frame)
         # Interrupt only the user's code. An exception inside zmesh's own code could leave the node inconsistent.
         if caller is None or not (self._is_due() and is_user_file(caller.f_code.co_filename)):
@@ -188,3 +214,17 @@ class HangWatchdog:
             add_stacks(failure, [frame_stack(frame)])
             job.abort(failure)
         raise WorkerHung(reason)
+
+
+def _validates_job_arguments(frame: FrameType) -> bool:
+    from zmesh.functions.jobs.replay.arguments import fix_arguments
+
+    return frame.f_code is fix_arguments.__code__
+
+
+def _request_time_left_s(frame: FrameType) -> float | None:
+    """If zmesh handles a request with a deadline in this frame, return the time that the request has left."""
+    if is_user_file(frame.f_code.co_filename):
+        return None
+    message = handled_message(frame)
+    return message.remaining_s if isinstance(message, AgentMessage) else None

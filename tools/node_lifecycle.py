@@ -3,6 +3,10 @@
 At startup, the node enters the user's ``@zmesh.lifespan`` context managers, and calls each agent's ``start()`` hook.
 Only then does it announce its agents. At shutdown, the node lets running work finish, calls the ``stop()`` hooks, and
 exits the context managers. The node stays connected to the mesh throughout.
+
+An agent that must exist earlier is *held back*: it can send messages, but gets no work until the startup has ended.
+
+The node's modules are imported inside the functions, so that ``zmesh-node --help`` does not load the library.
 """
 
 from __future__ import annotations
@@ -43,7 +47,6 @@ async def running(
     Setting ``stop`` during startup cancels the startup, and nothing is served. Raises ``ConfigurationError`` if the
     startup fails.
     """
-    # The import is deferred, so that ``zmesh-node --help`` does not load the library.
     from zmesh.node.network import node_of
 
     node_of(network).is_supervised = True
@@ -55,7 +58,6 @@ async def running(
 
 async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
     """Let running calls and jobs finish, until the grace period ends or a second stop signal arrives."""
-    # The import is deferred, so that ``zmesh-node --help`` does not load the library.
     from zmesh.node.network import node_of
 
     node = node_of(network)
@@ -74,6 +76,9 @@ def user_traceback(error: BaseException) -> str:
     return "".join(traceback.format_exception(type(cause), cause, trace)).rstrip()
 
 
+# -- starting the agents -----------------------------------------------------------------------------------------------
+
+
 async def _start(
     network: AgentNetwork,
     application: Application,
@@ -81,60 +86,85 @@ async def _start(
     stop: StopRequest,
     watchdog: HangWatchdog | None,
 ) -> list[Agent]:
-    from zmesh.node.network import node_of
-    from zmesh.topics.decorator import subscriber_options_of
-
-    manager = node_of(network).agent_manager
+    """Run all startup code, push the shutdown code onto ``stack``, and return the agents."""
     for lifespan in application.lifespans:
         await stack.enter_async_context(_lifespan_running(lifespan, network, stop))
-
-    # Register an agent before calling its ``start`` hook, because the hook can take the agent as an argument. The agent
-    # stays hidden from other nodes until all startup code has finished.
-    # The keys are positions in ``application.definitions``.
-    started: dict[int, Agent] = {}
-    for position, definition in enumerate(application.definitions):
-        if definition.start is not None:
-            agent = await register(network, definition, before=manager.begin_startup)
-            started[position] = agent
-        # Register ``stop`` first, so that it is also called if ``start`` fails.
-        if definition.stop is not None:
-            stack.push_async_callback(_stop, definition)
-        if definition.start is not None:
-            await _call_start(definition, definition.start, started[position])
+    hooked = await _run_start_hooks(network, application.definitions, stack)
 
     # Start watching for hangs only now. Startup and shutdown code is allowed to block, for example to load a model.
     if watchdog is not None:
         stack.enter_context(watchdog.watching())
+    return await _serve_agents(network, application.definitions, hooked)
+
+
+async def _run_start_hooks(
+    network: AgentNetwork, definitions: Sequence[AgentDefinition], stack: contextlib.AsyncExitStack
+) -> dict[int, Agent]:
+    """Call the ``start`` hooks, and push the ``stop`` hooks onto ``stack``.
+
+    A ``start`` hook can take its agent as an argument, so that agent is registered first, but is held back. Returns
+    those agents, by their positions in ``definitions``.
+    """
+    hooked: dict[int, Agent] = {}
+    for position, definition in enumerate(definitions):
+        if definition.start is not None:
+            hooked[position] = await register(network, definition, is_held_back=True)
+        # Push ``stop`` before calling ``start``, so that it also runs if ``start`` fails.
+        if definition.stop is not None:
+            stack.push_async_callback(_call_stop, definition)
+        if definition.start is not None:
+            await _call_start(definition, definition.start, hooked[position])
+    return hooked
+
+
+async def _serve_agents(
+    network: AgentNetwork, definitions: Sequence[AgentDefinition], hooked: dict[int, Agent]
+) -> list[Agent]:
+    """Register the agents that ``hooked`` lacks, and announce those that were held back. Returns all agents."""
+    from zmesh.node.network import node_of
+
+    held_back = list(hooked.values())
     agents = []
-    for position, definition in enumerate(application.definitions):
-        # Members of queue groups are announced together, so that they wait for their publishers only once.
-        options = subscriber_options_of(definition.handler)
-        is_queue_member = options is not None and options.subscription.queue is not None
-        if is_queue_member and position not in started:
-            started[position] = await register(network, definition, before=manager.begin_startup)
-        agents.append(started.get(position) or await register(network, definition))
-    await manager.end_startup(started.values())
+    for position, definition in enumerate(definitions):
+        if position in hooked:
+            agent = hooked[position]
+        elif _is_queue_member(definition):
+            # Members of queue groups are announced together, so that they wait for their publishers only once.
+            agent = await register(network, definition, is_held_back=True)
+            held_back.append(agent)
+        else:
+            agent = await register(network, definition)
+        agents.append(agent)
+    await node_of(network).agent_manager.end_startup(held_back)
     return agents
 
 
-async def register(
-    network: AgentNetwork, definition: AgentDefinition, before: Callable[[int], None] | None = None
-) -> Agent:
-    """Register the agent that ``definition`` describes. Raises ``ConfigurationError`` if the definition is invalid.
+def _is_queue_member(definition: AgentDefinition) -> bool:
+    from zmesh.topics.decorator import subscriber_options_of
 
-    The callback ``before`` receives the agent's id just before the registration.
-    """
+    options = subscriber_options_of(definition.handler)
+    return options is not None and options.subscription.queue is not None
+
+
+async def register(network: AgentNetwork, definition: AgentDefinition, *, is_held_back: bool = False) -> Agent:
+    """Register the agent that ``definition`` describes. Raises ``ConfigurationError`` if the definition is invalid."""
+    from zmesh.node.network import node_of, serve_subscriber
+
     agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
-    if before is not None:
-        before(agent_id)
+    if is_held_back:
+        node_of(network).agent_manager.begin_startup(agent_id)
     try:
         if definition.is_actor:
             return await network.serve(definition.handler, middleware=definition.middleware)
         if definition.handover is not None:
-            from zmesh.node.network import serve_subscriber
-
-            options = agent_id, definition.health, definition.middleware
-            return await serve_subscriber(network, definition.handler, *options, handover=definition.handover)
+            return await serve_subscriber(
+                network,
+                definition.handler,
+                agent_id,
+                definition.health,
+                definition.middleware,
+                handover=definition.handover,
+            )
         if not definition.is_function:
             return await network.register_agent(
                 agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
@@ -159,15 +189,23 @@ def _label(agent: Agent) -> str:
     return "{name} (on {topic})".format_map(agent.metadata) if is_subscriber else f"agent {agent.agent_id}"
 
 
+# -- calling the user's hooks and lifespans ----------------------------------------------------------------------------
+
+
 async def _call_start(definition: AgentDefinition, start: Callable[..., object], agent: Agent) -> None:
     try:
         started = start(agent) if _takes_one_argument(start) else start()
         if inspect.isawaitable(started):
             await started
     except _USER_ERRORS as error:
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+        if _is_own_cancellation(error):
             raise
         raise UserCodeFailed(f"--agent {definition.name}: start() raised {describe_error(error)}") from error
+
+
+def _is_own_cancellation(error: BaseException) -> bool:
+    """Whether this task was cancelled. A hook that awaits another, cancelled task has failed with the same error."""
+    return isinstance(error, asyncio.CancelledError) and is_cancelled()
 
 
 def _takes_one_argument(function: Callable[..., object]) -> bool:
@@ -180,7 +218,7 @@ def _takes_one_argument(function: Callable[..., object]) -> bool:
     return True
 
 
-async def _stop(definition: AgentDefinition) -> None:
+async def _call_stop(definition: AgentDefinition) -> None:
     """Call an agent's ``stop`` hook. Errors are logged instead of raised, so that the shutdown continues."""
 
     async def call() -> None:
@@ -189,7 +227,7 @@ async def _stop(definition: AgentDefinition) -> None:
             if inspect.isawaitable(stopped):
                 await stopped
         except _USER_ERRORS as error:
-            if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            if _is_own_cancellation(error):
                 raise
             _log.exception("--agent %s: stop() raised an exception", definition.name)
 
@@ -214,25 +252,27 @@ async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: Sto
     """
     name = f"{lifespan.__module__}.{lifespan.__name__}()"
     started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    is_over = asyncio.Event()
+    exit_requested = asyncio.Event()
     failures: list[BaseException] = []
 
     async def run() -> None:
         try:
             async with lifespan(network):
                 started.set_result(None)
-                await is_over.wait()
+                await exit_requested.wait()
         except _USER_ERRORS as error:
-            is_shutting_down = is_over.is_set() or started.cancelled()
+            is_shutting_down = exit_requested.is_set() or started.cancelled()
             if isinstance(error, asyncio.CancelledError) and is_shutting_down:
                 raise
             if not started.done():
+                # The startup code has failed.
                 failure = UserCodeFailed(f"startup failed: {name} raised {describe_error(error)}")
                 failure.__cause__ = error
                 started.set_exception(failure)
                 return
             _log.exception("%s raised an exception", name)
-            if not is_over.is_set():
+            if not exit_requested.is_set():
+                # The lifespan has failed while the node was serving.
                 failures.append(error)
                 stop.set()
 
@@ -243,7 +283,7 @@ async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: Sto
     finally:
         if started.cancelled():
             task.cancel()
-        is_over.set()
+        exit_requested.set()
         await _wait_for_shutdown(task, f"the shutdown code of {name}")
     if failures:
         raise NetworkError(f"stopped because {name} raised {describe_error(failures[0])}")

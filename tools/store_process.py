@@ -5,8 +5,14 @@ lock of the machine then stalls too. The store node avoids this because it runs 
 recognize it by its name, and let it run the replica (``zmesh/state/strong/placement.py``). With ``--workers``, no store
 node is needed, because the supervisor runs no user code either.
 
-The store node is no direct child of the node that starts it, because ``os.wait`` in the user's code would wait for it.
-Its standard input and output are one socket, on which it reads its settings and writes its incidents.
+Three processes take part:
+
+    the parent      the node with the user's code, which decides when the store node runs (``StoreProcess``)
+    the launcher    an orphan that starts the store node, and reports its process id and exit code (``LAUNCHER``)
+    the child       the store node itself (``main``)
+
+The launcher stands between the other two because ``os.wait`` in the user's code would wait for a direct child. All
+three share one socket. The parent writes the settings, and later ``STOP``. The child writes its incidents.
 """
 
 from __future__ import annotations
@@ -73,6 +79,9 @@ STOP: Final = b"stop"
 FORWARDED: Final = ("strong_", "corrupt_", "repaired_", "internal_")
 
 
+# -- the parent --------------------------------------------------------------------------------------------------------
+
+
 class StoreProcess:
     """Manages the store node, a child process that takes over this node's Raft replica.
 
@@ -84,35 +93,41 @@ class StoreProcess:
         self._report = report
         self._writer: asyncio.StreamWriter | None = None
         self._following: asyncio.Task[int] | None = None  # This task ends with the store node's process.
+        # The store node's process id is 0 until the launcher has reported it.
         self._pid = 0
+        self._backoff_s = CHECK_S
 
-    async def run(self, *, is_used: bool) -> None:
-        """Keep a store node running whenever it is needed, until cancelled.
+    async def run(self, *, application_needs_store: bool) -> None:
+        """Keep a store node running whenever this node has a Raft replica to hand over, until cancelled.
 
-        The store node normally starts once this node has a Raft replica. Set ``is_used`` if the application is known to
-        need the Raft store. On a machine with the certificate authority, that flag starts the store node immediately,
-        before user code can block this process.
+        If the application needs the Raft store, and this machine has the certificate authority, the store node starts
+        without waiting for a replica. It is then running before user code can block this process.
         """
         if not await asyncio.to_thread(self._is_reachable):
             return
-        is_expected = is_used and self._network.info().has_authority
-        backoff_s = CHECK_S
-        loop = asyncio.get_running_loop()
+        starts_early = application_needs_store and self._network.info().has_authority
+        if self._is_needed(requires_replica=not starts_early):
+            await self._run_child_and_back_off()
         while True:
-            if self._is_needed(is_expected=is_expected):
-                began = loop.time()
-                await self._run_child()
-                was_stable = loop.time() - began > MAX_BACKOFF_S
-                backoff_s = CHECK_S if was_stable else min(2 * backoff_s, MAX_BACKOFF_S)
-                await asyncio.sleep(backoff_s)
-            is_expected = False
             await asyncio.sleep(CHECK_S)
             await self._wait_until_needed()
+            # The wait also ends when this node leaves the mesh.
+            if self._is_needed():
+                await self._run_child_and_back_off()
+
+    async def _run_child_and_back_off(self) -> None:
+        """Run the store node until it exits, and then pause. The pause doubles while the process keeps exiting soon."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        await self._run_child()
+        was_stable = loop.time() - began > MAX_BACKOFF_S
+        self._backoff_s = CHECK_S if was_stable else min(2 * self._backoff_s, MAX_BACKOFF_S)
+        await asyncio.sleep(self._backoff_s)
 
     async def _wait_until_needed(self) -> None:
         # ``watch`` begins by yielding the existing nodes, so the first check happens immediately.
         async for _ in self._network.registry.watch():
-            if self._is_needed(is_expected=False):
+            if self._is_needed():
                 return
 
     def _is_reachable(self) -> bool:
@@ -126,17 +141,19 @@ class StoreProcess:
         is_fixed = bool(port or config.advertise)
         return not is_fixed or keystore_of(config.with_changes(mesh=self._network.info().mesh)).is_alone()
 
-    def _is_needed(self, *, is_expected: bool) -> bool:
-        """Whether to start a store node now. With ``is_expected``, this node need not have a replica yet."""
+    def _is_needed(self, *, requires_replica: bool = True) -> bool:
+        """Whether to start a store node now."""
         config = self._network.config
-        if config.strong is not None or config.voter is False:
+        uses_etcd = config.strong is not None
+        if uses_etcd or config.voter is False:
             return False
         records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
-        if self._name in records or any(record.replicas is None for record in records.values()):
-            # Either a store node already exists, or some node runs an older version of zmesh, which does not support
-            # moving a replica to another process.
+        if self._name in records:
             return False
-        return is_expected or bool(records[self._network.node_id].replicas)
+        # Older versions of zmesh announce no replicas, and do not support moving one to another process.
+        if any(record.replicas is None for record in records.values()):
+            return False
+        return not requires_replica or bool(records[self._network.node_id].replicas)
 
     @property
     def _name(self) -> str:
@@ -145,13 +162,14 @@ class StoreProcess:
     def _child_config(self) -> NetworkConfig:
         config = self._network.config
         host, port = parse_listen(config.listen)
-        any_port = endpoint_of(host, 0)
+        # A fixed port is taken by this node, so let the system choose another one.
+        listen = config.listen if port is None else endpoint_of(host, 0)
         return config.with_changes(
             node_id=self._name,
             home=config.home.absolute(),
             mesh=self._network.info().mesh,
             join=None,
-            listen=config.listen if port is None else any_port,
+            listen=listen,
             advertise=(),
             discover=(),
             mdns=False,
@@ -199,6 +217,7 @@ class StoreProcess:
                     self._pid = message
                 else:
                     return message
+        # The socket has closed without an exit code, which counts as a failure.
         return 1
 
     async def close(self) -> None:

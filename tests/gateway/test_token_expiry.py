@@ -14,7 +14,7 @@ from zmesh.frontend.token_expiry import CHECK_S
 from zmesh.gateway.metrics import exposition
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
 from zmesh.security import Tokens
-from zmesh.tools.commands.doctor import short_lived_tokens
+from zmesh.tools.commands.doctor import check_tokens
 
 DAY_S = 86_400
 
@@ -53,7 +53,7 @@ async def test_only_a_token_that_is_in_use_and_near_its_end_is_reported(desk):
     assert "zmesh renew-token due" in found["due"]
     days = {labels: round(value / DAY_S, 1) for labels, value in gauges(desk).items()}
     assert days == {"long due": 7.4, "long year": 29, "short page": 0.1}
-    assert [(each.is_well, "'page'" in each.text) for each in short_lived_tokens(desk.network)] == [(None, True)]
+    assert [(each.is_well, "'page'" in each.text) for each in check_tokens(desk.network)] == [(None, True)]
     desk.revoke("due")
     await asyncio.sleep(300)
     assert (set(await warnings(desk)), set(gauges(desk))) == ({"year"}, {"long year"})

@@ -92,7 +92,7 @@ async def test_full_store_warns_then_refuses_new_jobs_and_finishes_the_others(me
         caller = await mesh.node(name, client=True)
         with pytest.raises(zmesh.BacklogFull, match=REFUSAL):
             await caller.remote(keep).spawn(b"")
-        assert [finding.is_well for finding in await doctor.problems(caller)].count(False) == 1
+        assert [finding.is_well for finding in await doctor.check_problems(caller)].count(False) == 1
         assert not (await caller.remote(approve).spawn_as(name, "tea")).is_new
         assert await waiting.cancel()
         with pytest.raises(zmesh.BacklogFull, match=REFUSAL):

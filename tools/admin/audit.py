@@ -98,9 +98,9 @@ def record_command(
     in part, ``Incomplete`` is raised. If the command has failed anyway, only a warning is logged.
     """
     try:
-        _append(name, settings, arguments, error)
-    except KeystoreError as unwritten:
-        missing = f"not recorded in the audit log: {unwritten}"
+        _write_entry(name, settings, arguments, error)
+    except KeystoreError as log_error:
+        missing = f"not recorded in the audit log: {log_error}"
         if error is None:
             raise Incomplete(f"'{name}' succeeded, but was {missing}") from None
         if isinstance(error, Incomplete):
@@ -108,40 +108,55 @@ def record_command(
         logger.warning("'%s' failed, and the attempt was %s", name, missing)  # the command's own error matters more
 
 
-def _append(name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None) -> None:
+def _write_entry(
+    name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None
+) -> None:
     if name in NOT_AUDITED or arguments.get("is_list"):
         return
     keystore = _keystore(settings)
     if not keystore.exists():
         return
-    act = zmesh.security.AuditEntry(
+    has_taken_effect = error is None or isinstance(error, Incomplete)
+    entry = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
         who=zmesh.security.acting_user(),
         target=" ".join([name, *_logged_words(name, arguments)]),
-        outcome="done" if error is None or isinstance(error, Incomplete) else "failed",
+        outcome="done" if has_taken_effect else "failed",
+        # The detail does not repeat the outcome.
         detail=str(error or "").removeprefix("done, "),
     )
-    keystore.audit().append([act], may_use_reserve=True)
+    # If the disk is full, the entry may use the space that zmesh has reserved.
+    keystore.audit().append([entry], may_use_reserve=True)
 
 
 def _logged_words(name: str, arguments: Mapping[str, object]) -> Iterator[str]:
-    """The arguments that say what a command has changed. Options with their default value are left out."""
+    """Rebuild a command's arguments for the log, without secrets and without options that have their default value."""
     for argument in COMMANDS[name].all_arguments():
         given = arguments.get(argument.parameter)
-        is_option = argument.name.startswith("-")
-        is_default = is_option and (given is False or given == argument.options.get("default"))
-        if given is None or is_default or argument.parameter in NOT_LOGGED:
+        if given is None or argument.parameter in NOT_LOGGED:
             continue
         values = given if isinstance(given, list | tuple) else [given]
-        for value in values:
-            if is_option and argument.parameter not in LOGGED_WITHOUT_FLAG:
-                yield argument.name
-            # ``--withdraw`` takes either an invitation's id or its join string. The join string is a secret.
-            is_join_string = argument.parameter == "withdraw" and not re.fullmatch("[0-9a-f]{12}", str(value))
-            is_switch = is_option and value is True
-            if value is not None and not (is_switch or is_join_string):
-                yield str(value)
+        is_positional = not argument.name.startswith("-")
+        is_default = given is False or given == argument.options.get("default")
+        if is_positional:
+            yield from (str(value) for value in values if value is not None)
+        elif not is_default:
+            for value in values:
+                yield from _option_words(argument, value)
+
+
+def _option_words(option: Argument, value: object) -> Iterator[str]:
+    """Yield the words for one use of an option, such as ``--role`` and ``guest``."""
+    if option.parameter not in LOGGED_WITHOUT_FLAG:
+        yield option.name
+    # A switch has no value to show.
+    if value is None or value is True:
+        return
+    # ``--withdraw`` takes either an invitation's id, which has 12 hex digits, or its join string, which is a secret.
+    is_secret = option.parameter == "withdraw" and not re.fullmatch("[0-9a-f]{12}", str(value))
+    if not is_secret:
+        yield str(value)
 
 
 def _keystore(settings: ClientSettings) -> Keystore:
@@ -162,7 +177,7 @@ def _existing_keystore(settings: ClientSettings) -> Keystore:
 # -- checking ----------------------------------------------------------------------------------------------------------
 
 
-AFTERWARDS: Final = "Investigate the cause; then start a new log with 'zmesh audit accept'"
+DAMAGE_ADVICE: Final = "Investigate the cause; then start a new log with 'zmesh audit accept'"
 
 
 class AuditLogDamaged(NetworkError):
@@ -200,28 +215,39 @@ def _is_standalone(keystore: Keystore) -> bool:
 async def verify(context: CommandContext, offline: bool) -> Reports:
     await context.wait_for_sync()
     verdict = await context.network.check_audit_log()
-    machines = {node.node_id.partition("/")[0] for node in context.network.registry.nodes() if not node.is_client}
-    heard = {name.partition("/")[0] for name in (context.network.node_id, *verdict.asked)}
-    for report in _verdict_reports(verdict, sorted(machines - heard)):
+    machines = {_machine_of(node.node_id) for node in context.network.registry.nodes() if not node.is_client}
+    answered = {_machine_of(name) for name in (context.network.node_id, *verdict.asked)}
+    for report in _verdict_reports(verdict, sorted(machines - answered)):
         yield report
+
+
+def _machine_of(node_id: str) -> str:
+    """Return the machine of a node, whose name is either MACHINE or MACHINE/PROCESS."""
+    machine, _, _ = node_id.partition("/")
+    return machine
 
 
 def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
     """Report the result of a verification. ``unheard`` lists the machines that did not answer."""
     problem = verdict.problem
-    # This gives "a, b and c".
-    signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
-    signed = f"{signers} countersigned the log up to entry {verdict.signed}" if signers else ""
     fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
     if problem is not None:
         yield Report("audit", [], fields)
         where = f" ({problem.file})" if problem.file else ""
         raise AuditLogDamaged(
-            f"{problem.text}{where}. Everything before entry {problem.number} is intact. {AFTERWARDS}"
+            f"{problem.text}{where}. Everything before entry {problem.number} is intact. {DAMAGE_ADVICE}"
         )
+    yield Report("audit", _intact_log_lines(verdict, unheard), fields)
+
+
+def _intact_log_lines(verdict: AuditVerdict, unheard: Sequence[str]) -> list[str]:
+    """Say which entries are intact, who has confirmed them, and what the verification could have missed."""
     lines = [f"entries {verdict.first} to {verdict.last} are intact" if verdict.last else "the log is empty"]
-    if signed:
-        lines.append(signed)
+    if verdict.signers:
+        *others, last = verdict.signers
+        signers = f"{', '.join(others)} and {last}" if others else last
+        lines.append(f"{signers} countersigned the log up to entry {verdict.signed}")
+    # If this log has replaced a damaged one, ``beginning`` says who accepted the damage, when and why.
     if verdict.beginning:
         lines.append(f"the previous log was corrupt, and is archived in the directory ended-audit; {verdict.beginning}")
     if not verdict.asked:
@@ -233,7 +259,7 @@ def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iter
         lines.append(
             f"no answer from {zmesh.security.some_of(list(unheard))}, which may have countersigned later entries"
         )
-    yield Report("audit", lines, fields)
+    return lines
 
 
 def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -> Iterator[Report] | None:
@@ -346,7 +372,7 @@ def _merged_reports(answers: Sequence[AuditFindings]) -> Iterator[Report]:
     problems = []
     unreached = []
     for answer in answers:
-        machine, _, _ = answer.node_id.partition("/")
+        machine = _machine_of(answer.node_id)
         entries += [(entry, machine) for entry in answer.entries]
         if answer.unreached is not None:
             unreached.append(answer.unreached)
@@ -381,11 +407,15 @@ def follow(settings: ClientSettings, words: Sequence[str], refused: bool) -> Ite
     Argument("--syslog", "use the syslog format (RFC 5424)", options=SWITCH),
 )
 def export(settings: ClientSettings, since: int | None, until: int | None, syslog: bool) -> Iterator[Report]:
+    # A complete query also finds the countersignatures, which a search leaves out.
     query = replace(parse_query(since=since, until=until), is_complete=True)
     for entry in _existing_keystore(settings).audit().entries():
         if query.has(entry):
             line = syslog_line(entry) if syslog else json.dumps(msgspec.to_builtins(entry))
             yield Report("entry", [line], msgspec.to_builtins(entry))
+
+
+# -- formatting entries ------------------------------------------------------------------------------------------------
 
 
 def deduplicated(reports: Iterable[Report]) -> Iterator[Report]:
@@ -421,7 +451,9 @@ def entry_report(entry: AuditEntry, machine: str = "") -> Report:
 # RFC 5424 defines these numbers: two severities, and the facility for audit logs.
 _WARNING = 4
 _NOTICE = 5
-_AUDIT = 13
+_AUDIT_FACILITY = 13
+# The id of structured data has the form NAME@ENTERPRISE_NUMBER.
+_DATA_ID: Final = "audit@32473"
 _ESCAPED: Final = re.compile(r'(["\\\]])')
 
 
@@ -433,10 +465,12 @@ def syslog_line(entry: AuditEntry) -> str:
     data = " ".join(
         f'{key}="{_ESCAPED.sub(_escape, str(value))}"' for key, value in fields.items() if key not in ("proof", "at_ms")
     )
+    # A host name may have only printable ASCII characters, and "-" stands for a missing field.
     host = re.sub(r"[^!-~]", "-", entry.node) or "-"
     text = " ".join(part for part in (entry.who, entry.target, entry.outcome, entry.detail) if part)
-    head = f"<{_AUDIT * 8 + severity}>1 {at.replace('+00:00', 'Z')} {host} zmesh - {entry.event}"
-    return f"{head} [audit@32473 {data}] {text}"
+    priority = _AUDIT_FACILITY * 8 + severity
+    head = f"<{priority}>1 {at.replace('+00:00', 'Z')} {host} zmesh - {entry.event}"
+    return f"{head} [{_DATA_ID} {data}] {text}"
 
 
 def _escape(match: re.Match[str]) -> str:

@@ -4,8 +4,14 @@ The policy is a TOML file that says who may do what. The policy that the nodes e
 be *observed*, which is a dry run: the nodes only count what it would refuse. A mesh can have one of each at a time. An
 empty text stands for no policy, which allows everything.
 
-In a ``PolicyStatus``, ``text`` is normally the policy in force, and ``observed_text`` is that of the dry run. If there
-is only a dry run, ``is_observed`` is true, and ``text`` is the observed policy too.
+A ``PolicyStatus`` describes these cases as follows:
+
+    the mesh has              text            observed_text   is_observed
+    only a policy in force    that policy     ""              False
+    only a dry run            the observed    the observed    True
+    both                      that in force   the observed    False
+
+Each change of the policy is an *order*, which the certificate authority signs. The history is the list of those orders.
 """
 
 from __future__ import annotations
@@ -41,8 +47,11 @@ from zmesh.tools.framework.output import clock_time, decision_reports, table, un
 if TYPE_CHECKING:
     from zmesh.security import Outcome, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
 
-POLICY = Path("policy.toml")
-FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
+DEFAULT_FILE = Path("policy.toml")
+FILE = Argument(
+    "file", f"the policy file (default: {DEFAULT_FILE})", "FILE", user_path, {"nargs": "?", "default": DEFAULT_FILE}
+)
+NO_POLICY = b""
 ALL_ALLOWED = "there is no access policy, so every node is allowed to do everything"
 NONE_OBSERVED = "no policy dry run is in progress: start one with 'zmesh policy observe FILE'"
 # The check can be short, because the machines that are offline are known without waiting.
@@ -51,7 +60,7 @@ VERSION_CHARS = 7
 # A command that puts a policy in force prints at most this many changes.
 SHOWN_CHANGES = 10
 # A line of the history names at most this many changes.
-SUMMED_CHANGES = 2
+CHANGES_PER_HISTORY_LINE = 2
 
 
 def read_file(file: Path) -> bytes:
@@ -81,7 +90,7 @@ def check(settings: ClientSettings, file: Path) -> list[Report]:
     return [Report("policy", [line], fields)]
 
 
-# -- in force ----------------------------------------------------------------------------------------------------------
+# -- changing the policy -----------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -96,14 +105,16 @@ def check(settings: ClientSettings, file: Path) -> list[Report]:
     on_disk=validate_file,
 )
 async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
-    if not observed:
-        for report in await put_in_force(context, await asyncio.to_thread(read_file, file), str(file), "in force"):
-            yield report
-        return
-    if file.name != POLICY.name:
-        raise UsageError("give a policy file or --observed, not both")
-    text = await _observed_policy(context)
-    for report in await put_in_force(context, text, "the observed policy", "in force"):
+    if observed:
+        # ``file`` has a default, so only another name shows that the user has given a file too.
+        if file.name != DEFAULT_FILE.name:
+            raise UsageError("give a policy file or --observed, not both")
+        text = await _observed_policy(context)
+        source = "the observed policy"
+    else:
+        text = await asyncio.to_thread(read_file, file)
+        source = str(file)
+    for report in await _distribute(context, text, source=source, outcome="in force"):
         yield report
 
 
@@ -126,7 +137,7 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         raise UsageError("give a policy file or --stop, not both")
     if file is not None:
         text = await asyncio.to_thread(read_file, file)
-        for report in await put_in_force(context, text, str(file), "observed", observe=True):
+        for report in await _distribute(context, text, source=str(file), outcome="observed", observe=True):
             yield report
         return
     await context.wait_for_sync()
@@ -134,26 +145,110 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
     if stop and not status.observed_text:
         yield Report("policy_status", [NONE_OBSERVED], _fields(status))
     elif stop:
-        for report in await put_in_force(context, b"", "", "no longer observed", observe=True):
+        for report in await _distribute(context, NO_POLICY, outcome="no longer observed", observe=True):
             yield report
     else:
         for report in chain(_refusal_reports(status), unreached_reports(await _unreported_nodes(context, status))):
             yield report
 
 
-async def _unreported_nodes(context: CommandContext, status: PolicyStatus) -> Reach:
-    """The nodes whose refusals are missing in a status."""
-    silent = [
-        zmesh.security.Unreached(name, "silent", "did not report its refusals for this policy")
-        for name in status.missing
+@network_command("policy remove", "remove the access policy; every node is then allowed to do everything")
+async def remove(context: CommandContext) -> Reports:
+    for report in await _distribute(context, NO_POLICY, outcome="gone"):
+        yield report
+
+
+async def _distribute(
+    context: CommandContext, text: bytes, *, outcome: str, source: str = "", observe: bool = False
+) -> Iterator[Report]:
+    """Send the policy ``text`` to all nodes, to be enforced or, with ``observe``, only observed.
+
+    ``outcome`` begins the output, as "in force" does in "in force on desk, laptop". ``source`` names the policy in
+    error messages. The returned iterator ends by raising ``Incomplete`` if some nodes did not get the policy in time.
+    """
+    await context.wait_for_sync()
+    before = await context.network.policy_status()
+    try:
+        status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
+    except zmesh.security.PolicyError as error:
+        raise zmesh.security.PolicyError(source, error.problems) from None
+    _check_not_superseded(text, before, status, observe=observe)
+
+    previous = _enforced_text(before)
+    changes = await _changes(previous.encode(), text) if text and previous else []
+    enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
+    lines = [
+        f"{outcome} on {', '.join(enforcing) or 'no node yet'}",
+        *_outdated_node_lines(status),
+        *_change_lines(changes),
+        *_dry_run_lines(text, before, status, observe=observe),
     ]
-    absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
-    off = [replace(node, detail="offline or unreachable") for node in absent if node.cause == "off"]
-    return zmesh.security.Reach((), (*silent, *(node for node in off if node.node_id not in status.missing)))
+    report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
+    return decision_reports(report, status.reach, status.warnings, says_where=True)
+
+
+def _check_not_superseded(sent: bytes, before: PolicyStatus, after: PolicyStatus, *, observe: bool) -> None:
+    """Raise ``NetworkError`` if the policy has changed, but not to the text that this command has sent."""
+    current = after.observed_text if observe else _enforced_text(after)
+    if after.number != before.number and not _is_same_policy(current, sent):
+        raise NetworkError(
+            "another machine changed the policy in the meantime: check 'zmesh policy history', and try again"
+        )
+
+
+def _change_lines(changes: list[str]) -> list[str]:
+    lines = [f"  {change}" for change in changes[:SHOWN_CHANGES]]
+    if len(changes) > SHOWN_CHANGES:
+        lines.append(f"  and {show_count(len(changes) - SHOWN_CHANGES, 'more change')}")
+    return lines
+
+
+def _dry_run_lines(sent: bytes, before: PolicyStatus, after: PolicyStatus, *, observe: bool) -> list[str]:
+    """Say that a dry run leaves the enforced policy alone, or that enforcing another policy has ended a dry run."""
+    if observe:
+        if not _enforced_text(after):
+            return []
+        advice = "; 'zmesh policy apply --observed' replaces it" if sent else ""
+        return [f"the enforced policy is unchanged{advice}"]
+    if before.observed_text and before.observed_text != after.text:
+        return ["the dry run of the observed policy has ended"]
+    return []
+
+
+def _is_same_policy(reported: str, sent: bytes) -> bool:
+    """Whether the text in a status is the policy that was sent.
+
+    The status may lack the end of the text, because nodes remove a final comment that encodes a dry run.
+    """
+    if not reported or not sent:
+        return not reported and not sent
+    return sent.decode("utf-8-sig").startswith(reported)
+
+
+def _enforced_text(status: PolicyStatus) -> str:
+    """The text of the enforced policy, or "" if there is none."""
+    return "" if status.is_observed else status.text
+
+
+def _outdated_node_lines(status: PolicyStatus) -> list[str]:
+    old = [node.node_id for node in status.nodes if not node.enforces]
+    return [f"not enforced by {', '.join(old)}: upgrade zmesh there"] if old and status.text else []
+
+
+def _fields(status: PolicyStatus) -> dict[str, object]:
+    fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
+    return {**fields, "missing": status.missing}
+
+
+# -- the refusals of a dry run -----------------------------------------------------------------------------------------
 
 
 def _refusal_reports(status: PolicyStatus) -> list[Report]:
-    """A report for each kind of refusal. Those that the observed policy would change come first."""
+    """Report each kind of refusal, beginning with those on which the two policies disagree.
+
+    If the policies disagree, ``Refusal.observed`` has the decision of the observed one: "refuses" or "allows".
+    Otherwise it is "". The reports have that order, which is reverse alphabetical.
+    """
     refusals = sorted(status.refusals, key=lambda refusal: refusal.observed, reverse=True)
     rows = table([[f"{_verb(refusal, status)} {refusal.count:,} x", _who_did_what(refusal)] for refusal in refusals])
     reports = [
@@ -186,68 +281,18 @@ def _who_did_what(refusal: Refusal) -> str:
     return f"{refusal.node} {refusal.what}" if refusal.what else "(other refusals, too many to list)"
 
 
-@network_command("policy remove", "remove the access policy; every node is then allowed to do everything")
-async def remove(context: CommandContext) -> Reports:
-    for report in await put_in_force(context, b"", "", "gone"):
-        yield report
+async def _unreported_nodes(context: CommandContext, status: PolicyStatus) -> Reach:
+    """The nodes whose refusals are missing in a status."""
+    silent = [
+        zmesh.security.Unreached(name, "silent", "did not report its refusals for this policy")
+        for name in status.missing
+    ]
+    absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
+    off = [replace(node, detail="offline or unreachable") for node in absent if node.cause == "off"]
+    return zmesh.security.Reach((), (*silent, *(node for node in off if node.node_id not in status.missing)))
 
 
-async def put_in_force(
-    context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False
-) -> Iterator[Report]:
-    """Send the policy ``text`` to all nodes, to be enforced or, with ``observe``, only observed.
-
-    ``name`` identifies the policy in error messages. ``what`` begins the output, as "in force" does in "in force on
-    desk, laptop". The returned iterator ends by raising ``Incomplete`` if some nodes did not get the policy in time.
-    """
-    await context.wait_for_sync()
-    before = await context.network.policy_status()
-    try:
-        status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
-    except zmesh.security.PolicyError as error:
-        raise zmesh.security.PolicyError(name, error.problems) from None
-    # If the policy has changed, but not to our text, then a concurrent change by another machine has won.
-    current = status.observed_text if observe else _enforced_text(status)
-    if status.number != before.number and not _is_same_policy(current, text):
-        raise NetworkError(
-            "another machine changed the policy in the meantime: check 'zmesh policy history', and try again"
-        )
-
-    enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
-    lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_outdated_node_lines(status)]
-    changes = await _changes(_enforced_text(before).encode(), text) if text and _enforced_text(before) else []
-    lines += [f"  {change}" for change in changes[:SHOWN_CHANGES]]
-    if len(changes) > SHOWN_CHANGES:
-        lines.append(f"  and {show_count(len(changes) - SHOWN_CHANGES, 'more change')}")
-    if observe and _enforced_text(status):
-        advice = "; 'zmesh policy apply --observed' replaces it" if text else ""
-        lines.append(f"the enforced policy is unchanged{advice}")
-    elif before.observed_text and not observe and before.observed_text != status.text:
-        lines.append("the dry run of the observed policy has ended")
-    report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
-    return decision_reports(report, status.reach, status.warnings, says_where=True)
-
-
-def _is_same_policy(reported: str, sent: bytes) -> bool:
-    """Whether the text in a status is the policy that was sent, or its beginning."""
-    if not reported or not sent:
-        return not reported and not sent
-    return sent.decode("utf-8-sig").startswith(reported)
-
-
-def _enforced_text(status: PolicyStatus) -> str:
-    """The text of the enforced policy, or "" if there is none."""
-    return "" if status.is_observed else status.text
-
-
-def _outdated_node_lines(status: PolicyStatus) -> list[str]:
-    old = [node.node_id for node in status.nodes if not node.enforces]
-    return [f"not enforced by {', '.join(old)}: upgrade zmesh there"] if old and status.text else []
-
-
-def _fields(status: PolicyStatus) -> dict[str, object]:
-    fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
-    return {**fields, "missing": status.missing}
+# -- showing the policy ------------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -358,7 +403,7 @@ async def history(context: CommandContext) -> Reports:
             # The policy was written for a later version of zmesh.
             changes = []
         version = version_of(order.text)
-        mark = "" if index else " (in force)"
+        mark = " (in force)" if index == 0 else ""
         line = f"{version}  {clock_time(order.at_ms)}  by {order.by}{mark}: {_summary(order, changes)}"
         fields = {"version": version, "number": order.number, "by": order.by, "at_ms": order.at_ms, "changes": changes}
         yield Report("policy_version", [line], fields)
@@ -367,12 +412,16 @@ async def history(context: CommandContext) -> Reports:
 
 
 def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
+    """Describe one entry of the history. ``changes`` is None if there is no earlier policy to compare with."""
     if not order.text:
         return "no policy, everything is allowed"
     if changes is None:
         return "the earliest known version"
-    more = f"; and {len(changes) - SUMMED_CHANGES:,} more" if len(changes) > SUMMED_CHANGES else ""
-    return "; ".join(changes[:SUMMED_CHANGES]) + more or "no change in permissions"
+    if not changes:
+        return "no change in permissions"
+    summary = "; ".join(changes[:CHANGES_PER_HISTORY_LINE])
+    omitted = len(changes) - CHANGES_PER_HISTORY_LINE
+    return f"{summary}; and {omitted:,} more" if omitted > 0 else summary
 
 
 @network_command(
@@ -381,10 +430,10 @@ def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
     Argument(
         "one",
         "a policy file, a version from 'zmesh policy history', or 'observed' for the policy of the dry run (default: "
-        f"{POLICY})",
+        f"{DEFAULT_FILE})",
         "NEW",
         user_path,
-        {"nargs": "?", "default": POLICY},
+        {"nargs": "?", "default": DEFAULT_FILE},
     ),
     Argument(
         "other",
@@ -428,13 +477,13 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
         text = await _text_of(context, version)
     else:
         orders = await _history(context)
-        text = orders[1].text if len(orders) > 1 else b""
+        text = orders[1].text if len(orders) > 1 else NO_POLICY
     if not text:
         raise UsageError(
             "there is no such earlier policy to roll back to: to allow everything, run 'zmesh policy remove'"
         )
     name = version_of(text)
-    for report in await put_in_force(context, text, f"version {name}", f"version {name} is in force"):
+    for report in await _distribute(context, text, source=f"version {name}", outcome=f"version {name} is in force"):
         yield report
 
 
@@ -450,7 +499,7 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
         text = keystore_of(config).policy()
         if not text:
             return [Report("", [ALL_ALLOWED])]
-    policy = zmesh.security.read_policy(text, str(file or POLICY), is_signed=file is None)
+    policy = zmesh.security.read_policy(text, str(file or DEFAULT_FILE), is_signed=file is None)
     sentence = zmesh.security.parse_sentence(" ".join(words), policy)
     if file is None and not zmesh.security.is_named(sentence.who, policy):
         return None

@@ -16,6 +16,7 @@ module must be imported by ``cli.py``.
 - ``state_files.py``: ``state backup``, ``state restore`` and ``encrypt``, for stopped nodes.
 - ``monitoring.py``: ``top``, ``events``, ``losses``, ``ping``, ``bench``, ``ready`` and ``report``.
 - ``doctor.py``: ``doctor``, which diagnoses faults.
+- ``findings.py``: the results of the doctor's checks, and their summary.
 - ``mcp.py``: ``mcp``, the MCP server on standard input and output.
 - ``completion.py``: ``completion``, the scripts for Tab completion.
 """

@@ -1,14 +1,16 @@
 """``zmesh dead-letters``: lists, replays and purges the durable messages that handlers could not process.
 
-Dead letters are stored in the journal of the receiving node, and a running node locks that file. Each command therefore
-has three variants:
+Dead letters are stored in the *journal*, an SQLite file, of the receiving node. A running node locks that file, so the
+way to the letters depends on the situation. Each way has a section below:
 
-- ``*_on_disk`` opens the journal of a stopped node. If a program has the journal open, it asks that program instead,
-  through ``FileClient``.
-- ``*_in_node`` runs inside ``zmesh-node``, for a command that was typed in a shell.
-- ``dead_letters``, ``replay`` and ``purge`` serve the prompt of ``zmesh-node``.
+- In a shell, ``*_on_disk`` runs first. It opens the journal of a stopped node. If a program has the journal open, it
+  asks that program instead, through ``FileClient``.
+- ``*_in_node`` acts on the node that executes the command. It is called if ``*_on_disk`` has raised ``NodeIsRunning``
+  for that node.
+- At the prompt of ``zmesh-node``, ``dead_letters``, ``replay`` and ``purge`` act on the prompt's own node.
+- With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh.
 
-With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh instead. It runs in a node or in a client.
+A node numbers its dead letters. A *selection* is a list of those numbers, or None for all letters.
 """
 
 from __future__ import annotations
@@ -60,6 +62,9 @@ USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
 HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
 EVERYWHERE_HINT: Final = Report("", [HINT], is_for_logs=True)
 NO_LETTERS: Final = [Report("", ["no dead letters"]), EVERYWHERE_HINT]
+
+
+# -- at the prompt -----------------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -121,11 +126,14 @@ async def purge(context: CommandContext, letter: int | None) -> Reports:
         yield report
 
 
+# -- in the node that executes the command -----------------------------------------------------------------------------
+
+
 async def list_in_node(context: CommandContext, node: str | None, waiting: bool = False) -> Reports:
     """List the dead letters of this running node.
 
-    The ``*_in_node`` functions ignore ``node``: they are called after the on-disk variant has raised ``NodeIsRunning``
-    for this very node. They also ignore ``waiting``, because that option needs a stopped node, and never gets here.
+    The ``*_in_node`` functions receive all arguments of their command, but need neither ``node``, which can only mean
+    this node, nor ``waiting``, which ``*_on_disk`` has refused for a running node.
     """
     for report in _letter_reports(await context.network.dead_letters()):
         yield report
@@ -138,33 +146,11 @@ async def replay_in_node(
     to: int | Capability | None = None,
     every: bool = False,
 ) -> Reports:
-    selected = _resolve_selection(_parse_selection("replay", letters, every), await context.network.dead_letters())
-    replayed = await context.network.replay_dead_letters(selected, to=to)
+    numbers = _selected_numbers(_parse_selection("replay", letters, every), await context.network.dead_letters())
+    replayed = await context.network.replay_dead_letters(numbers, to=to)
     receiver_exists = not isinstance(to, int) or context.has_agent(to)
-    for report in _replay_reports(selected, to, replayed, receiver_exists):
+    for report in _replay_reports(numbers, to, replayed, receiver_exists):
         yield report
-
-
-def _replay_reports(
-    selected: list[int], to: int | Capability | None, replayed: int, receiver_exists: bool
-) -> Iterator[Report]:
-    if not receiver_exists:
-        waiting = f"no agent with the id {to} is running: its messages are kept on this node's disk until it starts"
-        yield Report("", [waiting], beside_output=True, is_for_logs=True)
-    if to is None and replayed < len(selected):
-        kept = (
-            f"{len(selected) - replayed} not replayed: the policy still does not allow their receivers to subscribe "
-            "to the group"
-        )
-        yield Report("", [kept], beside_output=True, is_for_logs=True)
-    line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
-    yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
-    if not selected:
-        yield EVERYWHERE_HINT
-
-
-def _describe_receiver(to: int | Capability) -> str:
-    return f"an agent with the capability {to.name}" if isinstance(to, Capability) else f"agent {to}"
 
 
 async def purge_in_node(
@@ -175,20 +161,13 @@ async def purge_in_node(
     waiting: bool = False,
     to: int | None = None,
 ) -> Reports:
-    selected = _parse_selection("purge", letters, every)
-    _check_exist(selected or [], await context.network.dead_letters())
-    for report in _purge_reports(selected, await context.network.purge_dead_letters(selected)):
+    selection = _parse_selection("purge", letters, every)
+    _check_exist(selection or [], await context.network.dead_letters())
+    for report in _purge_reports(selection, await context.network.purge_dead_letters(selection)):
         yield report
 
 
-def _parse_selection(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
-    """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
-    # Exactly one of the two must be given.
-    if bool(letters) == every:
-        raise UsageError(
-            f"specify which dead letters to {verb}: their numbers from 'zmesh dead-letters list', or --all"
-        )
-    return None if every else list(dict.fromkeys(letters))
+# -- over the mesh -----------------------------------------------------------------------------------------------------
 
 
 async def _act_everywhere(
@@ -205,26 +184,46 @@ async def _act_everywhere(
 
     if local.get("waiting") or local.get("to") is not None:
         raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
-    chosen = None if action == "list" else _parse_selection(action, letters, every)
-    if chosen and not node:
+    selection = None if action == "list" else _parse_selection(action, letters, every)
+    if selection and not node:
         raise UsageError("each node numbers its own dead letters: add --node NAME, or use --all")
     await context.wait_for_sync()
-    results, unreached = await node_of(context.network).letters.ask(action, node or "", chosen or [], context.timeout_s)
+    results, unreached = await node_of(context.network).letters.ask(
+        action, node or "", selection or [], context.timeout_s
+    )
     if not results and not unreached:
         raise UsageError(f"the mesh has no node {node!r} with stored messages ('zmesh members' lists the running ones)")
 
-    # This is both the verb in each node's line and the name of its JSON event. A list needs neither.
-    done = {"list": "", "replay": "replayed", "purge": "purged"}[action]
     found = sorted((result for result in results if result.count), key=lambda result: result.node_id)
     for result in found:
-        line = f"{result.node_id}: {show_count(result.count, 'dead letter')} {done}".rstrip()
-        yield Report(done, [line], {"node_id": result.node_id, "letters": chosen, done: result.count})
+        yield _node_heading(action, result.node_id, result.count, selection)
         for report in table_reports("dead_letter", result.letters, _letter_row, _letter_fields):
             yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": result.node_id, **report.fields})
     if not found and not unreached:
         yield Report("", ["no dead letters"])
     for report in unreached_reports(zmesh.security.Reach((), tuple(unreached)), "the result is incomplete"):
         yield report
+
+
+def _node_heading(action: str, node_id: str, count: int, selection: list[int] | None) -> Report:
+    """Report how many dead letters one node has listed, replayed or purged."""
+    # In JSON, the event and its count have the same name. A list has no such event, only the letters themselves.
+    event = {"replay": "replayed", "purge": "purged"}.get(action, "")
+    line = f"{node_id}: {show_count(count, 'dead letter')}"
+    if event:
+        line += f" {event}"
+    return Report(event, [line], {"node_id": node_id, "letters": selection, event: count})
+
+
+# -- in a shell --------------------------------------------------------------------------------------------------------
+
+NODE = Argument("--node", "the node (default: the only one on this machine with stored messages)", "NAME")
+EVERYWHERE = Argument(
+    "--everywhere", "include all machines; with --node, find that node on any machine", options=SWITCH
+)
+LETTERS = Argument(
+    "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
+)
 
 
 def _subcommand(
@@ -236,26 +235,20 @@ def _subcommand(
     with ``--everywhere``, which ``_act_everywhere`` handles.
     """
 
-    def add(on_disk: OnDiskT) -> OnDiskT:
-        def run(context: CommandContext, everywhere: bool, **arguments: Any) -> Reports:
-            return _act_everywhere(context, action, **arguments) if everywhere else in_node(context, **arguments)
+    def run_with_mesh(context: CommandContext, everywhere: bool, **arguments: Any) -> Reports:
+        if everywhere:
+            return _act_everywhere(context, action, **arguments)
+        return in_node(context, **arguments)
 
-        @disk_command(f"dead-letters {action}", text, NODE, EVERYWHERE, *own, in_node=run)
+    def register(on_disk: OnDiskT) -> OnDiskT:
+        @disk_command(f"dead-letters {action}", text, NODE, EVERYWHERE, *own, in_node=run_with_mesh)
         def run_on_disk(settings: ClientSettings, everywhere: bool, **arguments: Any) -> Iterable[Report] | None:
+            # Returning None passes the command on to ``run_with_mesh``.
             return None if everywhere else on_disk(settings, **arguments)
 
         return on_disk
 
-    return add
-
-
-NODE = Argument("--node", "the node (default: the only one on this machine with stored messages)", "NAME")
-EVERYWHERE = Argument(
-    "--everywhere", "include all machines; with --node, find that node on any machine", options=SWITCH
-)
-LETTERS = Argument(
-    "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
-)
+    return register
 
 
 @_subcommand(
@@ -267,11 +260,11 @@ LETTERS = Argument(
 def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
         return _with_stopped_node(settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
-    return _with_letters(
+    return _with_node(
         settings,
         node,
-        lambda stored: _letter_reports(stored.all() if stored else []),
-        lambda running: _letter_reports(running.dead_letters()),
+        on_stopped=lambda stored: _letter_reports(stored.all() if stored else []),
+        on_running=lambda running: _letter_reports(running.dead_letters()),
     )
 
 
@@ -286,27 +279,28 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
 def replay_on_disk(
     settings: ClientSettings, node: str | None, letters: Sequence[int], to: int | Capability | None, every: bool = False
 ) -> list[Report]:
-    chosen = _parse_selection("replay", letters, every)
+    selection = _parse_selection("replay", letters, every)
 
-    def replay(stored: StoredDeadLetters | None) -> list[Report]:
-        selected = _resolve_selection(chosen, stored.all() if stored else [])
+    def replay_stopped(stored: StoredDeadLetters | None) -> list[Report]:
+        numbers = _selected_numbers(selection, stored.all() if stored else [])
         if isinstance(to, Capability):
             raise UsageError(
                 f"the node is stopped, so it cannot choose an agent with the capability {to.name}: start it first, or "
                 "give an agent id"
             )
-        replayed = stored.replay(selected, to) if stored else 0
-        line = f"{replayed} of {len(selected)} requeued: they will be redelivered when the node starts"
+        replayed = stored.replay(numbers, to) if stored else 0
+        line = f"{replayed} of {len(numbers)} requeued: they will be redelivered when the node starts"
         if to is not None:
-            line = f"{replayed} of {len(selected)} will be sent to agent {to} when the node starts"
-        report = Report("replayed", [line], {"letters": selected, "replayed": replayed})
-        return [report] if selected else [report, EVERYWHERE_HINT]
+            line = f"{replayed} of {len(numbers)} will be sent to agent {to} when the node starts"
+        report = Report("replayed", [line], {"letters": numbers, "replayed": replayed})
+        return [report] if numbers else [report, EVERYWHERE_HINT]
 
     def replay_running(running: FileClient) -> list[Report]:
-        selected = _resolve_selection(chosen, running.dead_letters())
-        return list(_replay_reports(selected, to, *running.replay(selected, to)))
+        numbers = _selected_numbers(selection, running.dead_letters())
+        replayed, receiver_exists = running.replay(numbers, to)
+        return list(_replay_reports(numbers, to, replayed, receiver_exists))
 
-    return _with_letters(settings, node, replay, replay_running)
+    return _with_node(settings, node, replay_stopped, replay_running)
 
 
 @_subcommand(
@@ -335,38 +329,29 @@ def purge_on_disk(
         return _with_stopped_node(settings, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
         raise UsageError("--to only applies to undelivered messages: add --waiting")
-    selected = _parse_selection("purge", letters, every)
+    selection = _parse_selection("purge", letters, every)
 
-    def purge(stored: StoredDeadLetters | None) -> list[Report]:
-        _check_exist(selected or [], stored.all() if stored else [])
-        return _purge_reports(selected, stored.purge(selected) if stored else 0)
+    def purge_stopped(stored: StoredDeadLetters | None) -> list[Report]:
+        _check_exist(selection or [], stored.all() if stored else [])
+        return _purge_reports(selection, stored.purge(selection) if stored else 0)
 
     def purge_running(running: FileClient) -> list[Report]:
-        _check_exist(selected or [], running.dead_letters())
-        return _purge_reports(selected, running.purge(selected))
+        _check_exist(selection or [], running.dead_letters())
+        return _purge_reports(selection, running.purge(selection))
 
-    return _with_letters(settings, node, purge, purge_running)
-
-
-def _purge_reports(selected: list[int] | None, purged: int) -> list[Report]:
-    report = Report("purged", [f"{purged} purged"], {"letters": selected, "purged": purged})
-    return [report, EVERYWHERE_HINT] if selected is None and not purged else [report]
-
-
-def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
-    if not counts:
-        return [Report("", ["no undelivered messages"])]
-    return [
-        Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
-        for to, count in counts.items()
-    ]
+    return _with_node(settings, node, purge_stopped, purge_running)
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
-    return _purge_reports([], stored.purge_waiting(to) if stored else 0)
+    """Delete undelivered messages. They are no dead letters, so the report's selection is empty."""
+    purged = stored.purge_waiting(to) if stored else 0
+    return _purge_reports(selection=[], purged=purged)
 
 
-def _with_letters(
+# -- finding the node and its journal ----------------------------------------------------------------------------------
+
+
+def _with_node(
     settings: ClientSettings,
     node: str | None,
     on_stopped: Callable[[StoredDeadLetters | None], list[Report]],
@@ -408,11 +393,19 @@ def _node_with_letters(settings: ClientSettings) -> str | None:
     """
     keystore = keystore_of(settings.network_config())
     names = list(_used_journals(keystore))
-    for name in sorted({process.node_id for process in keystore.running()}.intersection(names)):
-        with suppress(NodeIsRunning):
-            if len(names) > 1 and list_on_disk(settings, name) == NO_LETTERS:
-                names.remove(name)
+    running = {process.node_id for process in keystore.running()}
+    for name in sorted(running.intersection(names)):
+        if len(names) > 1 and _has_no_letters(settings, name):
+            names.remove(name)
     return names[0] if len(names) == 1 else None
+
+
+def _has_no_letters(settings: ClientSettings, node: str) -> bool:
+    """Whether listing this node's dead letters shows none. A node that cannot be asked may have some."""
+    try:
+        return list_on_disk(settings, node) == NO_LETTERS
+    except NodeIsRunning:
+        return False
 
 
 def _with_stopped_node(
@@ -497,6 +490,43 @@ def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     return None if name is None else journals.get(name)
 
 
+# -- selections --------------------------------------------------------------------------------------------------------
+
+
+def _parse_selection(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
+    """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
+    # Exactly one of the two must be given.
+    if bool(letters) == every:
+        raise UsageError(
+            f"specify which dead letters to {verb}: their numbers from 'zmesh dead-letters list', or --all"
+        )
+    return None if every else list(dict.fromkeys(letters))
+
+
+def _selected_numbers(selection: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
+    """The ids of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
+    _check_exist(selection or [], letters)
+    return sorted(letter.letter for letter in letters) if selection is None else selection
+
+
+def _check_exist(numbers: Sequence[int], letters: Sequence[DeadLetter]) -> None:
+    existing = dict.fromkeys(letter.letter for letter in letters)
+    missing = [number for number in numbers if number not in existing]
+    if missing:
+        problem = f"there is no dead letter {_abbreviated(missing)} on this node"
+        if existing:
+            raise UsageError(f"{problem} (existing: {_abbreviated(list(existing))})")
+        raise UsageError(f"{problem} (existing: none): {HINT}")
+
+
+def _abbreviated(numbers: list[int]) -> str:
+    more = f" and {len(numbers) - MAX_NAMED:,} more" if len(numbers) > MAX_NAMED else ""
+    return ", ".join(map(str, numbers[:MAX_NAMED])) + more
+
+
+# -- reports -----------------------------------------------------------------------------------------------------------
+
+
 def _letter_reports(letters: Sequence[DeadLetter]) -> list[Report]:
     return list(table_reports("dead_letter", letters, _letter_row, _letter_fields)) or NO_LETTERS
 
@@ -529,22 +559,37 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
     }
 
 
-def _resolve_selection(chosen: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
-    """The ids of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
-    _check_exist(chosen or [], letters)
-    return sorted(letter.letter for letter in letters) if chosen is None else chosen
+def _replay_reports(
+    numbers: list[int], to: int | Capability | None, replayed: int, receiver_exists: bool
+) -> Iterator[Report]:
+    if not receiver_exists:
+        waiting = f"no agent with the id {to} is running: its messages are kept on this node's disk until it starts"
+        yield Report("", [waiting], beside_output=True, is_for_logs=True)
+    if to is None and replayed < len(numbers):
+        kept = (
+            f"{len(numbers) - replayed} not replayed: the policy still does not allow their receivers to subscribe "
+            "to the group"
+        )
+        yield Report("", [kept], beside_output=True, is_for_logs=True)
+    line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
+    yield Report("replayed", [line], {"letters": numbers, "replayed": replayed})
+    if not numbers:
+        yield EVERYWHERE_HINT
 
 
-def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None:
-    existing = dict.fromkeys(letter.letter for letter in letters)
-    missing = [number for number in selected if number not in existing]
-    if missing:
-        problem = f"there is no dead letter {_abbreviated(missing)} on this node"
-        if existing:
-            raise UsageError(f"{problem} (existing: {_abbreviated(list(existing))})")
-        raise UsageError(f"{problem} (existing: none): {HINT}")
+def _describe_receiver(to: int | Capability) -> str:
+    return f"an agent with the capability {to.name}" if isinstance(to, Capability) else f"agent {to}"
 
 
-def _abbreviated(numbers: list[int]) -> str:
-    more = f" and {len(numbers) - MAX_NAMED:,} more" if len(numbers) > MAX_NAMED else ""
-    return ", ".join(map(str, numbers[:MAX_NAMED])) + more
+def _purge_reports(selection: list[int] | None, purged: int) -> list[Report]:
+    report = Report("purged", [f"{purged} purged"], {"letters": selection, "purged": purged})
+    return [report, EVERYWHERE_HINT] if selection is None and not purged else [report]
+
+
+def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
+    if not counts:
+        return [Report("", ["no undelivered messages"])]
+    return [
+        Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
+        for to, count in counts.items()
+    ]

@@ -41,8 +41,8 @@ from zmesh.tools.framework.value_parser import (
     arguments_of,
     ignored_fields,
     is_bytes,
+    json_as_text_warnings,
     parse_assignment,
-    unread_arguments,
 )
 
 if TYPE_CHECKING:
@@ -190,7 +190,7 @@ async def _call(
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {typed}' in a shell")
     arguments = arguments_of(name, info.arguments, assignments, files)
-    warnings = ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments)
+    warnings = ignored_fields(info.arguments, arguments) + json_as_text_warnings(info.arguments, assignments, arguments)
     if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
 
@@ -248,7 +248,7 @@ async def _spawn(
         )
         yield Report("", [line], beside_output=True, is_for_logs=True)
     arguments = arguments_of(name, schema, assignments, files)
-    warnings = ignored_fields(schema, arguments) + unread_arguments(schema, assignments, arguments)
+    warnings = ignored_fields(schema, arguments) + json_as_text_warnings(schema, assignments, arguments)
     if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
 

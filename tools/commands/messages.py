@@ -11,7 +11,6 @@ import contextlib
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -62,7 +61,7 @@ if TYPE_CHECKING:
     from zmesh.frontend.topics import TopicSummary
 
 
-# -- messages ----------------------------------------------------------------------------------------------------------
+# -- sending to an agent -----------------------------------------------------------------------------------------------
 
 
 def parse_destination(word: str) -> int | Capability:
@@ -197,26 +196,43 @@ async def request(
     yield Report("answer", [line], {**sender, **value_fields(answer)}, data=answer.payload)
 
 
+# -- publishing --------------------------------------------------------------------------------------------------------
+
+
 def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
-    """The recording to replay, if there is one. Raises ``UsageError`` for arguments that do not fit together."""
-    has_priority = arguments.get("priority") != "normal"
+    """Check the arguments of ``publish``, and return the files that it reads. Raises ``UsageError``.
+
+    The command has three forms: ``GROUP TEXT``, ``GROUP --clear-retained``, and ``--replay FILE``.
+    """
     if arguments.get("clear_retained"):
-        others = ("retain", "ttl", "payload_format", "durable", "replay", "speed")
-        has_other_options = has_priority or any(arguments.get(name) for name in others)
-        if has_other_options or "payload" in arguments or not arguments["group"]:
-            raise UsageError("--clear-retained takes only GROUP and --key")
+        _check_clear_form(arguments)
         return []
     if arguments.get("ttl") and not arguments["retain"]:
         raise UsageError("--ttl only works with --retain")
     if arguments.get("replay") is None:
-        if "payload" not in arguments:
-            raise UsageError("the following arguments are required: GROUP and TEXT, or --replay FILE")
-        if arguments.get("speed"):
-            raise UsageError("--speed only works with --replay FILE")
+        _check_text_form(arguments)
         return []
-    if has_priority or any(arguments[name] for name in ("group", "key", "payload_format")):
-        raise UsageError("--replay takes everything from the file: omit GROUP, TEXT, --key, --priority and --format")
+    _check_replay_form(arguments)
     return [arguments["replay"]]
+
+
+def _check_clear_form(arguments: Mapping[str, Any]) -> None:
+    others = ("retain", "ttl", "payload_format", "durable", "replay", "speed")
+    has_other_options = arguments.get("priority") != "normal" or any(arguments.get(name) for name in others)
+    if has_other_options or "payload" in arguments or not arguments["group"]:
+        raise UsageError("--clear-retained takes only GROUP and --key")
+
+
+def _check_text_form(arguments: Mapping[str, Any]) -> None:
+    if "payload" not in arguments:
+        raise UsageError("the following arguments are required: GROUP and TEXT, or --replay FILE")
+    if arguments.get("speed"):
+        raise UsageError("--speed only works with --replay FILE")
+
+
+def _check_replay_form(arguments: Mapping[str, Any]) -> None:
+    if arguments.get("priority") != "normal" or any(arguments[name] for name in ("group", "key", "payload_format")):
+        raise UsageError("--replay takes everything from the file: omit GROUP, TEXT, --key, --priority and --format")
 
 
 @network_command(
@@ -308,10 +324,14 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
     async with context.agent() as agent:
         await context.wait_for_sync()
         due = clock()
-        for previous, message in pairwise([messages[0], *messages]):
+        previous = messages[0]
+        for message in messages:
+            # Keep the recorded gap to the previous message. Old recordings have no times.
             if previous.time_ms is not None and message.time_ms is not None:
                 due += max(0, message.time_ms - previous.time_ms) / 1000 / speed
+            previous = message
             await asyncio.sleep(due - clock())
+
             encoding = Encoding[message.format.upper()]
             priority = zmesh.MessagePriority[message.priority.upper()]
             receipts[message.group] = await publish_payload(
@@ -323,6 +343,9 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
     groups = zmesh.security.some_of([f"#{group}" for group in receipts])
     line = f"published {len(messages):,} messages to {groups}"
     return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
+
+
+# -- listening ---------------------------------------------------------------------------------------------------------
 
 
 def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[str, bool]:
@@ -381,11 +404,17 @@ async def listen(
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
     from zmesh.frontend.topics import join_topic, observing, subscriber_id  # It imports the node.
 
-    group = [pattern, *group] if pattern and pattern not in group else group
-    _show_hints(context, group)
-    subscriptions = [SubscribeOptions(name, queue, newest, last_values, durable, last=last or 0) for name in group]
+    # Topics can be given both by the positional argument, and by the repeatable option --group.
+    patterns = list(group)
+    if pattern and pattern not in patterns:
+        patterns.insert(0, pattern)
+    _show_hints(context, patterns)
+    subscriptions = [
+        SubscribeOptions(topic, queue=queue, newest=newest, last_values=last_values, durable=durable, last=last or 0)
+        for topic in patterns
+    ]
     if durable or queue is not None:
-        if len(group) != 1 or agent_id is not None or queue is None:
+        if len(patterns) != 1 or agent_id is not None or queue is None:
             raise UsageError("--queue needs one topic and no --id, and --durable needs --queue")
         _check_can_store(context, durable)
         agent_id = subscriber_id(context.network, subscriptions[0])
@@ -393,16 +422,20 @@ async def listen(
     async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
         items: AsyncIterator[AgentMessage | MissedMessages] = agent
         if newest or lossless:
+            # Subscribe as any other agent does.
             agent.on_missed(lambda missed: context.show(missed_report(missed)))
             for options in subscriptions:
                 await join_topic(context.network, agent, options)
         else:
-            # An observer skips messages when it is slow, so that publishers never wait for it.
+            # An observer skips messages when it is slow, so that publishers never wait for it. With --id, durable
+            # messages are exempt from that.
             has_id = agent_id is not None
             items = await stack.enter_async_context(
-                observing(context.network, agent, group, last=last or 0, last_values=last_values, keeps_durable=has_id)
+                observing(
+                    context.network, agent, patterns, last=last or 0, last_values=last_values, keeps_durable=has_id
+                )
             )
-        listening = {"agent_id": agent.agent_id, "groups": list(group)}
+        listening = {"agent_id": agent.agent_id, "groups": patterns}
         yield Report("listening", [f"listening as agent {agent.agent_id}"], listening)
 
         received = 0
@@ -422,6 +455,9 @@ async def listen(
 def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
     for report in warning_reports([hint for hint in map(mqtt_hint, patterns) if hint]):
         context.show(report)
+
+
+# -- listing topics ----------------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -517,6 +553,9 @@ def _topic_details(topic: TopicSummary) -> list[list[str]]:
             state += ", slow"
         rows.append(["  subscriber", subscriber.node_id, subscriber.name, state])
     return rows
+
+
+# -- commands of the prompt --------------------------------------------------------------------------------------------
 
 
 def _parse_group(word: str) -> str:
@@ -632,23 +671,9 @@ async def why(context: CommandContext, message_id: str, node: None = None) -> Re
 
 
 def _why_report(found: Explanation) -> Report:
-    """The state, a line for each node's account, and advice. A single line if no node knows the message."""
+    """Report what has happened to a message. The command fails if no node knows the message."""
     is_unknown = found.state == "unknown"
-    lines = [f"{found.state}: {found.cause.replace('_', ' ')}" if found.cause else found.state]
-    for account in found.accounts:
-        if account.detail:
-            when = f", {clock_time(account.when_ms)}" if account.when_ms else ""
-            lines.append(f"  node {account.node_id}{when}: {payload_text(account.detail.encode())}")
-    if found.trace_id:
-        lines.append(f"trace {found.trace_id}")
-    if found.advice:
-        lines.append(f"what to do: {found.advice}")
-    if is_unknown:
-        nodes: dict[str, list[str]] = {}
-        for account in found.accounts:
-            nodes.setdefault(account.detail, []).append(account.node_id)
-        reasons = [f"{zmesh.security.some_of(names)}: {detail}" for detail, names in nodes.items() if detail]
-        lines = [f"no node has a record of the message {found.message_id!r}: {'; '.join(reasons)}"]
+    lines = [_unknown_message_line(found)] if is_unknown else _explanation_lines(found)
     fields = {
         "message_id": found.message_id,
         "state": found.state,
@@ -658,3 +683,27 @@ def _why_report(found: Explanation) -> Report:
         "accounts": msgspec.to_builtins(found.accounts),
     }
     return Report("why", lines, fields, is_failure=is_unknown)
+
+
+def _explanation_lines(found: Explanation) -> list[str]:
+    """Return the message's state, a line for each node's account, and advice."""
+    lines = [f"{found.state}: {found.cause.replace('_', ' ')}" if found.cause else found.state]
+    for account in found.accounts:
+        if account.detail:
+            when = f", {clock_time(account.when_ms)}" if account.when_ms else ""
+            lines.append(f"  node {account.node_id}{when}: {payload_text(account.detail.encode())}")
+    if found.trace_id:
+        lines.append(f"trace {found.trace_id}")
+    if found.advice:
+        lines.append(f"what to do: {found.advice}")
+    return lines
+
+
+def _unknown_message_line(found: Explanation) -> str:
+    """Say why the nodes have no record of a message. Nodes with the same reason are named together."""
+    nodes_by_reason: dict[str, list[str]] = {}
+    for account in found.accounts:
+        if account.detail:
+            nodes_by_reason.setdefault(account.detail, []).append(account.node_id)
+    reasons = [f"{zmesh.security.some_of(names)}: {reason}" for reason, names in nodes_by_reason.items()]
+    return f"no node has a record of the message {found.message_id!r}: {'; '.join(reasons)}"

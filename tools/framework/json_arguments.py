@@ -1,6 +1,9 @@
 """Parses the JSON of arguments that a user has typed or saved, and finds fields that the function would ignore.
 
-Numbers keep the digits with which they were written.
+Numbers keep the digits with which they were written, so that ``1.10`` reaches a ``Decimal`` parameter unchanged.
+
+The search for unknown fields treats every JSON schema as a union, whose alternatives are its *members*. A field is
+unknown if no member accepts it.
 """
 
 from __future__ import annotations
@@ -26,13 +29,16 @@ _CLASS_KEY: Final = "$zmesh_class"
 _INDEX: Final = re.compile(r"\[\d+\]")
 
 
+# -- numbers that keep their digits ------------------------------------------------------------------------------------
+
+
 class _Number(float):
     """A float that is written as it was typed, because the parameter may be a ``Decimal``."""
 
     text: str
 
 
-def _number(text: str) -> float:
+def _decode_float(text: str) -> float:
     number = float(text)
     if math.isinf(number):
         raise ValueError("number out of range")
@@ -43,14 +49,17 @@ def _number(text: str) -> float:
     return typed
 
 
-def _as_typed(value: object) -> msgspec.Raw:
+def _encode_number(value: object) -> msgspec.Raw:
     if not isinstance(value, _Number):
         raise TypeError(f"a {type(value).__name__} cannot be written as JSON")
     return msgspec.Raw(value.text)
 
 
-parse_json: Final = msgspec.json.Decoder(float_hook=_number).decode
-arguments_json: Final = msgspec.json.Encoder(enc_hook=_as_typed).encode
+parse_json: Final = msgspec.json.Decoder(float_hook=_decode_float).decode
+arguments_json: Final = msgspec.json.Encoder(enc_hook=_encode_number).encode
+
+
+# -- unknown fields ----------------------------------------------------------------------------------------------------
 
 
 class _PendingValue(NamedTuple):
@@ -61,40 +70,55 @@ class _PendingValue(NamedTuple):
     value: object
 
 
+class _UnknownField(NamedTuple):
+    path: str
+    name: str
+    # The object that has the field, and the members that describe that object.
+    parent: dict[str, Any]
+    parent_schemas: list[Schema]
+
+
 def unknown_fields(schema: Schema, value: object) -> Iterator[tuple[str, str | None]]:
     """Yield the path of each field of ``value`` that the schema lacks, and the name that was probably meant, or None.
 
     An example is ``("pages[0].titel", "title")``. The schema's ``$ref`` entries must have been resolved by ``linked``.
     """
     reported: set[str] = set()
-    # The value is walked depth first.
+    for field in _find_unknown_fields(schema, value):
+        # A field is reported only once for all items of a list.
+        without_indexes = _INDEX.sub("", field.path)
+        if without_indexes in reported:
+            continue
+        reported.add(without_indexes)
+        known_names = [name for member in field.parent_schemas for name in member["properties"]]
+        yield field.path, _intended_name(field.name, known_names, field.parent)
+        if len(reported) >= MAX_COMPARED_FIELDS:
+            return
+
+
+def _find_unknown_fields(schema: Schema, value: object) -> Iterator[_UnknownField]:
+    """Walk a value depth first, together with its schema."""
     pending = [_PendingValue("", [schema], value)]
-    while pending and len(reported) < MAX_COMPARED_FIELDS:
+    while pending:
         path, schemas, current = pending.pop()
         members = alternatives({"anyOf": schemas})
         takes_anything = any("type" not in member and "enum" not in member for member in members)
         if takes_anything:
             continue
 
-        children: list[_PendingValue] = []
         arrays = [member for member in members if member.get("type") == "array"]
         objects = [member for member in members if member.get("type") == "object"]
+        children: list[_PendingValue] = []
         if isinstance(current, list) and arrays:
             children = _nested_items(path, arrays, current)
         elif isinstance(current, dict) and objects:
-            for key, child in current.items():
-                child_path = f"{path}.{key}".removeprefix(".")
-                child_schemas = _field_schemas(objects, key)
-                if child_schemas:
-                    if _is_nested(child):
-                        children.append(_PendingValue(child_path, child_schemas, child))
-                elif key != _CLASS_KEY:
-                    # A field is reported only once for all items of a list.
-                    without_indexes = _INDEX.sub("", child_path)
-                    if without_indexes not in reported and len(reported) < MAX_COMPARED_FIELDS:
-                        reported.add(without_indexes)
-                        known_names = [name for member in objects for name in member["properties"]]
-                        yield child_path, _intended_name(key, known_names, current)
+            for name, child in current.items():
+                child_path = f"{path}.{name}".removeprefix(".")
+                child_schemas = _field_schemas(objects, name)
+                if not child_schemas and name != _CLASS_KEY:
+                    yield _UnknownField(child_path, name, parent=current, parent_schemas=objects)
+                elif child_schemas and _is_nested(child):
+                    children.append(_PendingValue(child_path, child_schemas, child))
         pending += reversed(children)
 
 
@@ -145,5 +169,5 @@ def _intended_name(key: str, known: list[str], given: dict[str, Any]) -> str | N
     meant = absent[close[0]]
     # A model with the alias ``pageCount`` may also accept the name ``page_count``, which its schema does not say.
     is_alias = meant != meant.lower() or "-" in meant
-    is_own_name = key.islower() and key.replace("_", "") == meant.lower().replace("-", "")
-    return None if is_alias and is_own_name else meant
+    is_snake_case_of_alias = key.islower() and key.replace("_", "") == meant.lower().replace("-", "")
+    return None if is_alias and is_snake_case_of_alias else meant

@@ -48,6 +48,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+# -- settings ----------------------------------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommonSettings:
     """The settings that ``zmesh`` and ``zmesh-node`` share. None means the default of ``NetworkConfig``."""
@@ -182,11 +185,30 @@ def local_addresses(config: NetworkConfig) -> list[str]:
     return [address for node in nodes if not is_worker_node(node.node_id) for address in node.addresses]
 
 
-# -- the command line --------------------------------------------------------------------------------------------------
+# -- the parser --------------------------------------------------------------------------------------------------------
+
+NODE_PROGRAM = "zmesh-node"
+# This maps commands that users know from other tools to their equivalents in zmesh.
+_FOREIGN_COMMANDS = {
+    "help": "zmesh --help",
+    "version": "zmesh --version",
+    **dict.fromkeys(("list", "ls", "nodes", "peers", "status"), "zmesh members"),
+    **dict.fromkeys(("node", "run", "start", "up"), NODE_PROGRAM),
+    "join": f"{NODE_PROGRAM} --join STRING",
+    **dict.fromkeys(("sub", "subscribe"), "zmesh listen --group NAME"),
+    **dict.fromkeys(("broadcast", "pub"), "zmesh publish GROUP TEXT"),
+}
+# This maps a command group to its default subcommand: ``zmesh jobs`` runs ``zmesh jobs list``.
+DEFAULTS = {"jobs": "list"}
 
 
 class Parser(argparse.ArgumentParser):
-    """An argparse parser that raises ``ConfigurationError`` for invalid arguments, instead of exiting."""
+    """An argparse parser that raises ``ConfigurationError`` for invalid arguments, instead of exiting.
+
+    Its errors also say what the user has probably meant. argparse has no public hooks for that, so this class uses some
+    of its private attributes, and recognizes its messages by their text. Each command has a parser of its own, whose
+    ``prog`` is the command line up to there, such as "zmesh jobs".
+    """
 
     def __init__(self, **keywords: Any) -> None:
         # Forbid abbreviated flags: a script that uses one could break when a later release adds a similar flag.
@@ -198,6 +220,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> Any:
         """Raise the message as a ``ConfigurationError``."""
+        # ``_refuse_unknown_option`` calls this method again. Clearing the words ends that recursion.
         words = self._words
         self._words = []
         # argparse mistakes a positional argument such as "-x" for an option, and then reports a missing argument.
@@ -206,7 +229,8 @@ class Parser(argparse.ArgumentParser):
             for word in words:
                 if word == "--":
                     break
-                self._check_known(word)
+                self._refuse_unknown_option(word)
+        # In the same way, argparse mistakes the value in "--key -x" for an option.
         for option, value in pairwise(words):
             if message == f"argument {option}: expected one argument" and value.startswith("-"):
                 message += f"; write a value that begins with - as {option}={value}"
@@ -215,22 +239,26 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse the arguments. Unlike argparse, reject an unknown argument, and suggest a correction."""
-        default_command = DEFAULTS.get(self.prog.removeprefix("zmesh "))
-        if default_command is not None:
-            names_command = bool(args) and not args[0].startswith("-")
-            asks_for_help = bool(args) and args[0] in ("-h", "--help")
-            if not (names_command or asks_for_help):
-                args = [default_command, *args]
+        args = self._with_default_command(args)
         self._words = list(args or ())
         # Report an unknown leading option here, because argparse would say that the command is missing.
-        if self._subparsers is not None and args and args[0][:1] == "-":
-            self._check_known(args[0])
+        if self._subparsers is not None and args and args[0].startswith("-"):
+            self._refuse_unknown_option(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
         self._move_to_positional_list(arguments, unknown)
         if unknown:
-            self._check_known(unknown[0])
-            self.error(f"unknown argument {unknown[0]!r}{self._advice(unknown[0])}")
+            self._refuse_unknown_option(unknown[0])
+            self.error(f"unknown argument {unknown[0]!r}{self._positional_hint(unknown[0])}")
         return arguments, unknown
+
+    def _with_default_command(self, args: Any) -> Any:
+        """Insert the group's default command if none is named: ``jobs --count 5`` means ``jobs list --count 5``."""
+        default_command = DEFAULTS.get(self.prog.removeprefix("zmesh "))
+        if default_command is None:
+            return args
+        names_command = bool(args) and not args[0].startswith("-")
+        asks_for_help = bool(args) and args[0] in ("-h", "--help")
+        return args if names_command or asks_for_help else [default_command, *args]
 
     def _move_to_positional_list(self, arguments: argparse.Namespace, unknown: list[str]) -> None:
         """Move the leading positional words of ``unknown`` to the command's list argument, if it has one.
@@ -250,29 +278,36 @@ class Parser(argparse.ArgumentParser):
         except argparse.ArgumentError as error:
             return self.error(str(error))
 
-    def _check_known(self, argument: str) -> None:
+    def _refuse_unknown_option(self, argument: str) -> None:
         """Raise ``ConfigurationError``, with a hint, if the argument is an option that this parser does not have."""
         flag = argument.partition("=")[0]
         if not flag.startswith("-") or flag == "-" or flag in self._option_string_actions:
             return
         if flag in [setting.flag for setting in ALL_SETTINGS]:
-            advice = f"; it is an option of '{'zmesh' if self.prog == NODE_PROGRAM else NODE_PROGRAM}'"
+            other_program = "zmesh" if self.prog == NODE_PROGRAM else NODE_PROGRAM
+            advice = f"; it is an option of '{other_program}'"
         else:
             advice = nearest(flag, self._option_string_actions)
-            if "did you mean" not in advice and any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
+            if "did you mean" not in advice and self._takes_free_text():
                 advice = ": put -- before an argument that starts with -"
         self.error(f"unknown argument {flag!r}{advice}")
 
-    def _advice(self, word: str) -> str:
+    def _takes_free_text(self) -> bool:
+        """Whether the command has an argument for arbitrary text, which may contain spaces or begin with a dash."""
+        return any(action.metavar in ("TEXT", "VALUE") for action in self._actions)
+
+    def _positional_hint(self, word: str) -> str:
         """Return the hint for an unexpected positional argument."""
         if self.prog == NODE_PROGRAM:
-            if word == "join" or word.startswith("zmesh1."):
+            is_join_string = word.startswith("zmesh1.")
+            if word == "join" or is_join_string:
                 return f": to join a mesh, write '{NODE_PROGRAM} --join STRING'"
             return f": run commands with 'zmesh', or at the prompt of '{NODE_PROGRAM}'"
         general = {"help", "version", *(setting.key for setting in ALL_SETTINGS)}
-        own = [each.option_strings[0] for each in self._actions if each.option_strings and each.dest not in general]
+        options = [action for action in self._actions if action.option_strings and action.dest not in general]
+        own = [option.option_strings[0] for option in options]
         advice = [f"options are {', '.join(own)}"] if own else []
-        if any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
+        if self._takes_free_text():
             advice.insert(0, "quote arguments that contain spaces")
         return f"; {', and '.join(advice)}" if advice else f": '{self.prog}' takes only options"
 
@@ -291,19 +326,6 @@ class Parser(argparse.ArgumentParser):
         else:
             advice = nearest(value, list(action.choices))
         raise argparse.ArgumentError(action, f"invalid choice: {value!r}{advice}")
-
-
-NODE_PROGRAM = "zmesh-node"
-# This maps commands that users know from other tools to their equivalents in zmesh.
-_FOREIGN_COMMANDS = {
-    "help": "zmesh --help",
-    "version": "zmesh --version",
-    **dict.fromkeys(("list", "ls", "nodes", "peers", "status"), "zmesh members"),
-    **dict.fromkeys(("node", "run", "start", "up"), NODE_PROGRAM),
-    "join": f"{NODE_PROGRAM} --join STRING",
-    **dict.fromkeys(("sub", "subscribe"), "zmesh listen --group NAME"),
-    **dict.fromkeys(("broadcast", "pub"), "zmesh publish GROUP TEXT"),
-}
 
 
 def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
@@ -328,6 +350,9 @@ def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -
             default=argparse.SUPPRESS,
             help=described,
         )
+
+
+# -- declaring arguments and commands ----------------------------------------------------------------------------------
 
 
 def check_utf_8(text: str) -> str:
@@ -381,6 +406,7 @@ class Argument(msgspec.Struct, frozen=True):
     def add_to(self, parser: argparse._ActionsContainer) -> None:
         """Add the argument to an argparse parser."""
         given = dict(self.options)
+        # An argument without a metavar, such as a switch, is not converted by ``parse``.
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
         # Commands mark an optional positional argument with ``required=False``, because argparse mishandles nargs="?"
@@ -411,9 +437,13 @@ class NodeIsRunning(UsageError):
 class Command(msgspec.Struct, frozen=True):
     """A command of the CLI. The name of a subcommand includes its group, as in ``state get``.
 
-    Two functions can implement a command. ``on_disk(settings, **arguments)`` uses only this machine's files.
-    ``run(context, **arguments)`` uses the mesh. The ``zmesh`` program tries ``on_disk`` first. If ``on_disk`` is not
-    set or returns None, the program falls back to ``run``.
+    Up to four functions implement a command. ``zmesh`` tries those that exist in this order:
+
+    1. ``on_disk(settings, **arguments)`` uses only this machine's files. It returns None if it needs the mesh.
+    2. ``run(context, **arguments)`` uses the mesh. It is the only function that the prompt of ``zmesh-node`` calls.
+    3. ``in_node(context, **arguments)`` takes the place of ``run`` in a command that the prompt does not offer. A node
+       also calls it if ``on_disk`` has failed because that very node has locked the files.
+    4. ``alone(settings, **arguments)`` is the fallback if no node answers.
     """
 
     name: str
@@ -422,14 +452,12 @@ class Command(msgspec.Struct, frozen=True):
     arguments: tuple[Argument | tuple[Argument, ...], ...] = ()
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
-    # This function replaces ``on_disk`` if a running node has locked the necessary files. The function runs inside that
-    # node, and has the same signature as ``run``. It also stands in for ``run``, but is not offered at the prompt.
     in_node: Callable[..., Reports] | None = None
-    # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
     # This is the JSON key for the command's list of results, at the prompt of ``zmesh-node``. Leave it empty if the
     # command has only one result.
     listed_as: str = ""
+    # If this is false, the command exists only at the prompt of ``zmesh-node``.
     in_shell: bool = True
     # If set, the command also accepts its options at the prompt of ``zmesh-node``, and not only in a shell.
     has_prompt_options: bool = False
@@ -471,6 +499,9 @@ class Command(msgspec.Struct, frozen=True):
         """Convert argparse's result to keyword arguments for the command's function."""
         given = {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
         return given if self.implied is None else {**given, **self.implied(given, as_json)}
+
+
+# -- common types of arguments -----------------------------------------------------------------------------------------
 
 
 def parse_as(parse: Callable[[str], T], expected: str) -> Callable[[str], T]:
@@ -517,6 +548,8 @@ whole_number = parse_as(count, ValueKind.COUNT.value)
 SWITCH = {"action": "store_true"}
 LIST_ALL = Argument("--all", "list everything, instead of summarizing a large mesh", options=SWITCH | {"dest": "every"})
 
+# -- the table of commands ---------------------------------------------------------------------------------------------
+
 # Modules add their commands to this table when they are imported.
 COMMANDS: dict[str, Command] = {}
 # This groups the top-level commands by topic. The help and the manual list them in this order.
@@ -555,6 +588,7 @@ TOPICS = {
     "monitoring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
     "other": ("mcp", "completion", "help", "quit"),
 }
+# This has the help text of each group of subcommands.
 GROUPS = {
     "jobs": "list, inspect, answer, cancel, retry and unblock jobs",
     "dead-letters": "list, replay or purge dead letters: durable messages that a node's handlers could not process",
@@ -564,8 +598,6 @@ GROUPS = {
     "authority": "manage the mesh's certificate authority (CA): list, delegate, back up and restore it",
     "raft": "manage the Raft store and its voters",
 }
-# This maps a command group to its default subcommand: ``zmesh jobs`` runs ``zmesh jobs list``.
-DEFAULTS = {"jobs": "list"}
 
 RunT = TypeVar("RunT", bound=Callable[..., Reports])
 OnDiskT = TypeVar("OnDiskT", bound=Callable[..., Iterable[Report] | None])

@@ -4,6 +4,15 @@ The function's schema decides what a word means, so ``007`` is a number for an `
 A word that does not fit is passed on as a string: the function's node refuses it, as it does for every other caller.
 Malformed JSON is refused here, because a function that takes strings would accept it.
 
+These are the forms of a word:
+
+    10                 a positional value, for the next parameter that no word names
+    depth=10           a named value
+    options.depth=10   a field of a parameter
+    tags:=["a"]        a value in JSON, whatever the schema says
+    text=@notes.txt    the contents of a file
+    @arguments.json    a file with a JSON object of arguments, or else with a positional value
+
 ``parse_assignment`` splits one word, ``arguments_of`` assigns the words to parameters, and ``_from_text`` converts each
 value. Every schema is treated as a union, whose *members* are its alternatives. A plain type has one member.
 """
@@ -39,6 +48,7 @@ from zmesh.tools.framework.options import check_utf_8, duration
 
 Schema = dict[str, Any]
 
+# The groups are the name, the colon of ":=", and the value.
 _NAMED: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
     ("false", "no", "n", "off", "0"), False
@@ -48,8 +58,14 @@ _QUOTING_ADVICE: Final = "in a shell or at the prompt, it needs single quotes ar
 _AS_STRING_ADVICE: Final = "to pass it as text, write it as a JSON string after :="
 # A conversion returns this marker if the text does not fit the type. None cannot be used, because it is a valid value.
 _NO_MATCH: Final = object()
-_TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
-_MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
+_PYTHON_TYPES: Final[Mapping[Any, Any]] = {
+    "integer": int,
+    "number": float,
+    "boolean": bool,
+    "array": list,
+    "object": dict,
+}
+_TIME_CLASSES: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
 _ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
 _CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
 _LINE_END: Final = re.compile(r"\r\n?|\n")
@@ -82,6 +98,9 @@ def parse_assignment(word: str) -> Assignment:
     return Assignment(name, check_utf_8(text), is_json=bool(colon))
 
 
+# -- assigning words to parameters -------------------------------------------------------------------------------------
+
+
 def arguments_of(
     function: str, schema: Schema, assignments: Sequence[Assignment], files: Mapping[str, bytes]
 ) -> dict[str, Any]:
@@ -93,17 +112,13 @@ def arguments_of(
     named_parameters = {path.partition(".")[0] for path in by_name}
     free = [name for name in known if name not in named_parameters]
 
-    arguments: dict[str, Any] = {}
+    from_file: dict[str, Any] = {}
     if positional and known:
-        # The first positional value may be meant as a JSON object with all the arguments.
-        first_value = positional[0]
         parameter = free[0] if free else known[0]
-        _refuse_malformed_arguments(function, schema, parameter, first_value, files)
-        if len(positional) == 1 and first_value.is_file:
-            arguments = _argument_file(function, schema, parameter, first_value.text, files)
-    if arguments:
-        # The only positional value was such an object, so it fills no parameter.
-        positional = []
+        from_file = _arguments_in_first_value(function, schema, parameter, positional, files)
+        if from_file:
+            # The file was the only positional value, and is now used up.
+            positional = []
 
     if len(positional) > len(free):
         surplus = positional[len(free)].text
@@ -116,10 +131,10 @@ def arguments_of(
     from_words: dict[str, Any] = {}
     for path, given in by_name.items():
         try:
-            _put(from_words, path.split("."), _parameter_value(_schema_at(schema, path), given, files))
+            _set_at_path(from_words, path.split("."), _parameter_value(_schema_at(schema, path), given, files))
         except ValueError as error:
             raise InvalidArguments.at(function, path, str(error)) from None
-    merged: dict[str, Any] = _merged(arguments, from_words)
+    merged: dict[str, Any] = _merged(from_file, from_words)
     _refuse_misspelt_fields(function, schema, merged)
     return merged
 
@@ -141,10 +156,30 @@ def _group_by_path(function: str, known: list[str], assignments: Sequence[Assign
     return by_path
 
 
+def _set_at_path(parent: Any, path: Sequence[str], value: Any) -> None:
+    """Store a value in nested dicts: the path ``["a", "b"]`` sets ``parent["a"]["b"]``."""
+    *outer, name = path
+    for step in outer:
+        parent = parent.setdefault(step, {}) if isinstance(parent, dict) else None
+    if not isinstance(parent, dict) or name in parent:
+        raise ValueError("given twice")
+    parent[name] = value
+
+
+def _merged(base: Any, override: Any) -> Any:
+    """Merge two values. Dicts are merged key by key, and in any other case ``override`` wins."""
+    if not (isinstance(base, dict) and isinstance(override, dict)):
+        return override
+    return base | {name: _merged(base.get(name), value) for name, value in override.items()}
+
+
 def _refuse_misspelt_fields(function: str, schema: Schema, arguments: dict[str, Any]) -> None:
     for path, meant in unknown_fields(schema, arguments):
         if meant is not None:
             raise InvalidArguments.at(function, path, f"unknown; did you mean {meant!r}?")
+
+
+# -- warnings ----------------------------------------------------------------------------------------------------------
 
 
 def ignored_fields(schema: Schema, arguments: object) -> list[str]:
@@ -153,7 +188,7 @@ def ignored_fields(schema: Schema, arguments: object) -> list[str]:
     return [f"warning: the field {path!r:.200} is not in the schema, and may be ignored" for path in paths]
 
 
-def unread_arguments(schema: Schema, assignments: Sequence[Assignment], arguments: Mapping[str, Any]) -> list[str]:
+def json_as_text_warnings(schema: Schema, assignments: Sequence[Assignment], arguments: Mapping[str, Any]) -> list[str]:
     """A warning for each unnamed value that looks like a JSON object of arguments, but is passed as a string."""
     named = {assignment.name.replace("-", "_") for assignment in assignments}
     return [
@@ -162,6 +197,71 @@ def unread_arguments(schema: Schema, assignments: Sequence[Assignment], argument
         for name, value in arguments.items()
         if name not in named and isinstance(value, str) and _looks_like_arguments(linked(schema), value)
     ]
+
+
+# -- all arguments in one JSON object ----------------------------------------------------------------------------------
+
+
+def _arguments_in_first_value(
+    function: str, schema: Schema, parameter: str, positional: Sequence[Assignment], files: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """Return the arguments in the first positional value, or {} if that is just the value of ``parameter``.
+
+    Only a file can hold arguments, and only if it is the sole positional value.
+    """
+    first = positional[0]
+    _refuse_malformed_arguments(function, schema, parameter, first, files)
+    if len(positional) == 1 and first.is_file:
+        return _argument_file(function, schema, parameter, first.text, files)
+    return {}
+
+
+def _argument_file(
+    function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """Read a positional ``@FILE`` as a JSON object of arguments.
+
+    Returns an empty dict if the file should be the value of ``parameter`` instead.
+    """
+    known = list(schema["properties"])
+    try:
+        fields = parse_json(_decode_file(files[file], file))
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return {}
+    if not isinstance(fields, dict) or _is_object_for(schema["properties"][parameter], fields):
+        return {}
+    unknown = [name for name in fields if name not in known]
+    if not unknown:
+        return fields
+    # If some keys are parameters and the others resemble parameters, the file has arguments with a spelling mistake.
+    unused = [name for name in known if name not in fields]
+    if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
+        advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
+        raise InvalidArguments.at(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
+    return {}
+
+
+def _refuse_malformed_arguments(
+    function: str, schema: Schema, parameter: str, given: Assignment, files: Mapping[str, bytes]
+) -> None:
+    """Refuse a JSON object of arguments that has a syntax error. It would become the text of ``parameter``."""
+    try:
+        text = _decode_file(files[given.text], given.text) if given.is_file else given.text
+    except ValueError:
+        return
+    if not _looks_like_arguments(schema, text):
+        return
+    try:
+        parse_json(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        # The text may also be the parameter's own value, written as a Python dict.
+        target = schema["properties"][parameter]
+        if _is_object_for(target, _python_literal(text)):
+            return
+        source = "standard input" if given.text == "-" else f"{given.text!r:.200}"
+        problem = _syntax_problem(error, text)
+        advice = _advice_for_text(parameter, target, given)
+        raise InvalidArguments(f"{function}: cannot read the arguments in {source}: {problem}{advice}") from None
 
 
 def _looks_like_arguments(schema: Schema, text: str) -> bool:
@@ -176,79 +276,200 @@ def _looks_like_arguments(schema: Schema, text: str) -> bool:
     return bool(difflib.get_close_matches(key.lower(), [name.lower() for name in names]))
 
 
-def _refuse_malformed_arguments(
-    function: str, schema: Schema, parameter: str, given: Assignment, files: Mapping[str, bytes]
-) -> None:
-    """Refuse a JSON object of arguments that has a syntax error. It would become the text of ``parameter``."""
+def _advice_for_text(parameter: str, schema: Schema, given: Assignment) -> str:
+    """Say how to pass malformed JSON on purpose, as the text of a parameter with this schema."""
+    takes_object = any(member.get("type") in (None, "object") for member in alternatives(schema))
+    if takes_object:
+        # Naming the parameter would not help, because its value is parsed as JSON too.
+        return f" ({_AS_STRING_ADVICE})" if _takes_text(schema) else ""
+    value = f"@{given.text}" if given.is_file else "TEXT"
+    return f" (to pass it as the text of `{parameter}`, write {parameter}={value})"
+
+
+# -- converting one value ----------------------------------------------------------------------------------------------
+
+
+def _parameter_value(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
+    """The value of one parameter. A name that is given several times makes a list."""
+    if len(given) == 1:
+        return _assignment_value(schema, given[0], files)
+    for array in alternatives(schema):
+        if _allows_type(array, "array") and "enum" not in array:
+            return [
+                _assignment_value(_item_schema(array, index), assignment, files)
+                for index, assignment in enumerate(given)
+            ]
+    raise ValueError("given twice")
+
+
+def _assignment_value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any:
+    """Convert one word, or the file that it names. Bytes become base64, as JSON requires."""
+    data = files[given.text] if given.is_file else given.text.encode()
+    if not given.is_json and any(is_bytes(member) for member in alternatives(schema)):
+        return base64.b64encode(data).decode()
+    text = _decode_file(data, given.text) if given.is_file else given.text
+    if not given.is_json:
+        return _from_text(schema, text)
     try:
-        text = _text_of(files[given.text], given.text) if given.is_file else given.text
-    except ValueError:
-        return
-    if not _looks_like_arguments(schema, text):
-        return
-    try:
-        parse_json(text)
+        return parse_json(text)
     except (msgspec.DecodeError, RecursionError) as error:
-        target = schema["properties"][parameter]
-        if _fits(target, _python_literal(text)):
-            return
-        problem = _syntax_problem(error, text)
-        if any(member.get("type") in (None, "object") for member in alternatives(target)):
-            advice = f" ({_AS_STRING_ADVICE})" if _takes_text(target) else ""
-        else:
-            value = f"@{given.text}" if given.is_file else "TEXT"
-            advice = f" (to pass it as the text of `{parameter}`, write {parameter}={value})"
-        source = "standard input" if given.text == "-" else f"{given.text!r:.200}"
-        raise InvalidArguments(f"{function}: cannot read the arguments in {source}: {problem}{advice}") from None
+        raise ValueError(f"the value after := must be JSON: {_syntax_problem(error, text)}") from None
 
 
-def _fits(schema: Schema, fields: object) -> bool:
-    """Whether a value is an object that has only keys of the schema's class or dict."""
-    return isinstance(fields, dict) and any(
-        member.get("type") == "object" and fields.keys() <= member.get("properties", fields).keys()
-        for member in alternatives(schema)
-    )
-
-
-def _argument_file(
-    function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
-) -> dict[str, Any]:
-    """Read a positional ``@FILE`` as a JSON object of arguments.
-
-    Returns an empty dict if the file should be the value of ``parameter`` instead.
-    """
-    known = list(schema["properties"])
+def _decode_file(data: bytes, file: str) -> str:
+    # Without a byte order mark, only JSON is recognized as UTF-16: other text can have NUL as a separator.
+    is_detectable = data.lstrip(b"\0").startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"{", b"["))
     try:
-        fields = parse_json(_text_of(files[file], file))
-    except (ValueError, RecursionError, msgspec.DecodeError):
-        return {}
-    if not isinstance(fields, dict) or _fits(schema["properties"][parameter], fields):
-        return {}
-    unknown = [name for name in fields if name not in known]
-    if not unknown:
-        return fields
-    # If some keys are parameters and the others resemble parameters, the file has arguments with a spelling mistake.
-    unused = [name for name in known if name not in fields]
-    if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
-        advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
-        raise InvalidArguments.at(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
-    return {}
+        return data.decode(json.detect_encoding(data) if is_detectable else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
 
 
-def _merged(base: Any, override: Any) -> Any:
-    if not (isinstance(base, dict) and isinstance(override, dict)):
-        return override
-    return base | {name: _merged(base.get(name), value) for name, value in override.items()}
+def _from_text(schema: Schema, text: str) -> Any:
+    """Convert a word by the first member of the schema's union that it fits. Otherwise it stays a string.
+
+    If the union allows a string, the other members are matched strictly. So ``yes`` is True for ``bool``, but stays a
+    string for ``bool | str``.
+    """
+    members = alternatives(schema)
+    allows_string = _takes_text(schema)
+    for member in members:
+        if _choices(member):
+            value = _parse_choice(member, text)
+        elif allows_string:
+            value = _parse_strictly(member, text)
+        else:
+            value = _parse_leniently(member, text)
+        if value is not _NO_MATCH:
+            return value
+    return _normalized_time(members, text)
 
 
-def _put(parent: Any, path: Sequence[str], value: Any) -> None:
-    """Store a value in nested dicts: the path ``["a", "b"]`` sets ``parent["a"]["b"]``."""
-    *outer, name = path
-    for step in outer:
-        parent = parent.setdefault(step, {}) if isinstance(parent, dict) else None
-    if not isinstance(parent, dict) or name in parent:
-        raise ValueError("given twice")
-    parent[name] = value
+def _parse_choice(schema: Schema, text: str) -> Any:
+    """Match a word with one of an enumeration's values, ignoring case if that leaves only one match."""
+    choices = _choices(schema)
+    if text in choices:
+        return text
+    word = text.strip().casefold()
+    alike = [choice for choice in choices if word == str(choice).casefold() or (choice is None and word in _NULL_WORDS)]
+    return alike[0] if len(alike) == 1 else _NO_MATCH
+
+
+def _parse_strictly(schema: Schema, text: str) -> Any:
+    """Convert a word for a union with ``str``, but only if it is exactly how JSON writes the value: 7, but not 007."""
+    kind = schema.get("type")
+    if kind in ("string", "null"):
+        return _NO_MATCH
+    try:
+        value = msgspec.json.decode(text, type=_PYTHON_TYPES.get(kind, Any))
+        if isinstance(value, list | dict):
+            # Parse it again, so that its numbers keep their digits.
+            return parse_json(text)
+    except (msgspec.ValidationError, RecursionError):
+        # The text is JSON of another type, or is nested too deeply.
+        return _NO_MATCH
+    except msgspec.DecodeError as error:
+        # The text is no JSON. That is an error only if it was evidently meant as a list or an object.
+        if kind in (None, "array", "object") and looks_like_json(text):
+            raise ValueError(f"{_syntax_problem(error, text)} ({_AS_STRING_ADVICE})") from None
+        return _NO_MATCH
+
+    # The second spelling lets "7" stand for the float 7.0.
+    is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
+    return value if is_exact and not isinstance(value, str) else _NO_MATCH
+
+
+def _parse_leniently(schema: Schema, text: str) -> Any:
+    """Convert a word to the schema's type, and accept informal spellings such as ``yes`` or ``1,2,3``."""
+    kind = schema.get("type")
+    word = text.strip()
+    if kind == "null":
+        return None if word.lower() in _NULL_WORDS else _NO_MATCH
+    if kind == "boolean":
+        return _BOOLEANS.get(word.lower(), _NO_MATCH)
+    if kind in ("integer", "number"):
+        number = parse_number(word)
+        return _NO_MATCH if number is None else number
+    if _is_structure(schema, word):
+        return _parse_structure(text)
+    if kind == "array" and word.lower() not in ("null", "none"):
+        return _parse_list(schema, word)
+    return _NO_MATCH
+
+
+def _normalized_time(members: Sequence[Schema], text: str) -> str:
+    """Rewrite a time such as ``2030-12-31 9:30`` or ``1h30m`` in ISO 8601. Other text is returned as it is."""
+    texts = [member for member in members if _allows_type(member, "string")]
+    form = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else ""
+    word = text.strip()
+    with suppress(ValueError, OverflowError):
+        # Digits alone are left as they are, because they may be seconds since 1970.
+        if form in _TIME_CLASSES and not word.isdigit():
+            return _TIME_CLASSES[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
+        if form == "duration":
+            if clock := _CLOCK.fullmatch(word):
+                word = clock.expand(r"\1h\2m\3s")
+            return str(msgspec.to_builtins(duration(word)))
+    return text
+
+
+# -- lists and objects -------------------------------------------------------------------------------------------------
+
+
+def _is_structure(schema: Schema, word: str) -> bool:
+    """Whether the word is meant as JSON, even if it is invalid, and not as lines of text."""
+    body = LEADING_COMMENTS.sub("", word, count=1)
+    if schema.get("type") != "array":
+        return body.startswith("{")
+    return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
+
+
+def _parse_structure(text: str) -> Any:
+    """Parse a list or an object, written as JSON or as a Python literal."""
+    # JSON allows only a few kinds of whitespace, so turn leading whitespace into plain spaces. The line breaks stay,
+    # so that an error names the right line.
+    text = re.sub(r"\A\s+", lambda space: re.sub(r"[^\r\n]", " ", space[0]), text.rstrip())
+    try:
+        return parse_json(text)
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
+    except msgspec.DecodeError as error:
+        value = _python_literal(text)
+        if value is _NO_MATCH:
+            raise ValueError(_syntax_problem(error, text)) from None
+        return value
+
+
+def _python_literal(text: str) -> Any:
+    """Parse a Python literal into the types of JSON. Returns ``_NO_MATCH`` if the text is none."""
+    with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        if len(text) <= LITERAL_CHARS:
+            return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(text.strip())))
+    return _NO_MATCH
+
+
+def _syntax_problem(error: Exception, text: str) -> str:
+    problem = describe_json_error(error, text)
+    has_lost_its_quotes = not re.search("[\"'\n]", text)
+    return f"{problem}; {_QUOTING_ADVICE}" if has_lost_its_quotes else problem
+
+
+def _parse_list(schema: Schema, word: str) -> list[Any]:
+    """Parse a list with one item per line, or with items between commas. A sentence with a comma is one item."""
+    lines = _LINE_END.split(word)
+    if schema.get("format") == "ndarray":
+        return parse_table(lines, has_integers=_has_integers(schema))
+    parts = [line for line in lines if line.strip()]
+    if len(parts) == 1 and not word.startswith("{") and not _is_sentence(schema, word):
+        parts = word.split(",")
+    return [_from_text(_item_schema(schema, index), part) for index, part in enumerate(parts)]
+
+
+def _is_sentence(array: Schema, word: str) -> bool:
+    return _has_strings(array) and " " in word
+
+
+# -- reading schemas ---------------------------------------------------------------------------------------------------
 
 
 def _schema_at(schema: Schema, path: str) -> Schema:
@@ -279,179 +500,30 @@ def _item_schema(array: Schema, index: int) -> Schema:
     return fixed[index] if index < len(fixed) else _subschema(array, "items")
 
 
-def _parameter_value(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
-    """The value of one parameter. A name that is given several times makes a list."""
-    if len(given) == 1:
-        return _value(schema, given[0], files)
-    for array in alternatives(schema):
-        if array.get("type", "array") == "array" and "enum" not in array:
-            return [_value(_item_schema(array, index), assignment, files) for index, assignment in enumerate(given)]
-    raise ValueError("given twice")
+def _choices(schema: Schema) -> Sequence[Any]:
+    """Return the values of an enumeration or a constant. Other schemas have none."""
+    return [schema["const"]] if "const" in schema else schema.get("enum", ())
 
 
-def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any:
-    data = files[given.text] if given.is_file else given.text.encode()
-    if not given.is_json and any(is_bytes(member) for member in alternatives(schema)):
-        return base64.b64encode(data).decode()
-    text = _text_of(data, given.text) if given.is_file else given.text
-    if not given.is_json:
-        return _from_text(schema, text)
-    try:
-        return parse_json(text)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"the value after := must be JSON: {_syntax_problem(error, text)}") from None
+def _allows_type(member: Schema, json_type: str) -> bool:
+    """Whether a member allows this JSON type. A member without a type allows all of them."""
+    return "type" not in member or member["type"] == json_type
+
+
+def _takes_text(schema: Schema) -> bool:
+    return any(_allows_type(member, "string") and not _choices(member) for member in alternatives(schema))
 
 
 def is_bytes(schema: Schema) -> bool:
     return schema.get("contentEncoding") == "base64"
 
 
-def _text_of(data: bytes, file: str) -> str:
-    # Without a byte order mark, only JSON is recognized as UTF-16: other text can have NUL as a separator.
-    is_detectable = data.lstrip(b"\0").startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"{", b"["))
-    try:
-        return data.decode(json.detect_encoding(data) if is_detectable else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
-
-
-def _takes_text(schema: Schema) -> bool:
-    return any(member.get("type", "string") == "string" and not _choices(member) for member in alternatives(schema))
-
-
-def _from_text(schema: Schema, text: str) -> Any:
-    """Convert a word by the first member of the schema's union that it fits. Otherwise it stays a string."""
-    members = alternatives(schema)
-    is_text = _takes_text(schema)
-    for member in members:
-        if _choices(member):
-            value = _parse_choice(member, text)
-        elif is_text:
-            value = _exact_json(member, text)
-        else:
-            value = _parse_leniently(member, text)
-        if value is not _NO_MATCH:
-            return value
-    return _normalized_time(members, text)
-
-
-def _normalized_time(members: Sequence[Schema], text: str) -> str:
-    """Rewrite a time such as ``2030-12-31 9:30`` or ``1h30m`` in ISO 8601. Other text is returned as it is."""
-    texts = [member for member in members if member.get("type", "string") == "string"]
-    form = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else ""
-    word = text.strip()
-    with suppress(ValueError, OverflowError):
-        # Digits alone are left as they are, because they may be seconds since 1970.
-        if form in _MOMENTS and not word.isdigit():
-            return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
-        if form == "duration":
-            if clock := _CLOCK.fullmatch(word):
-                word = clock.expand(r"\1h\2m\3s")
-            return str(msgspec.to_builtins(duration(word)))
-    return text
-
-
-def _choices(schema: Schema) -> Sequence[Any]:
-    return [schema["const"]] if "const" in schema else schema.get("enum", ())
-
-
-def _parse_choice(schema: Schema, text: str) -> Any:
-    """Match a word with one of an enumeration's values, ignoring case if that leaves only one match."""
-    choices = _choices(schema)
-    if text in choices:
-        return text
-    word = text.strip().casefold()
-    alike = [choice for choice in choices if word == str(choice).casefold() or (choice is None and word in _NULL_WORDS)]
-    return alike[0] if len(alike) == 1 else _NO_MATCH
-
-
-def _exact_json(schema: Schema, text: str) -> Any:
-    """Convert a word for a union with ``str``, but only if it is exactly how JSON writes the value: 7, but not 007."""
-    kind = schema.get("type")
-    if kind in ("string", "null"):
-        return _NO_MATCH
-    try:
-        value = msgspec.json.decode(text, type=_TYPES.get(kind, Any))
-        if isinstance(value, list | dict):
-            return parse_json(text)
-    except (msgspec.ValidationError, RecursionError):
-        return _NO_MATCH
-    except msgspec.DecodeError as error:
-        if kind in (None, "array", "object") and looks_like_json(text):
-            raise ValueError(f"{_syntax_problem(error, text)} ({_AS_STRING_ADVICE})") from None
-        return _NO_MATCH
-    is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
-    return value if is_exact and not isinstance(value, str) else _NO_MATCH
-
-
-def _parse_leniently(schema: Schema, text: str) -> Any:
-    """Convert a word to the schema's type, and accept informal spellings such as ``yes`` or ``1,2,3``."""
-    kind = schema.get("type")
-    word = text.strip()
-    if kind == "null":
-        return None if word.lower() in _NULL_WORDS else _NO_MATCH
-    if kind == "boolean":
-        return _BOOLEANS.get(word.lower(), _NO_MATCH)
-    if kind in ("integer", "number"):
-        number = parse_number(word)
-        return _NO_MATCH if number is None else number
-    if _is_structure(schema, word):
-        return _parse_structure(text)
-    if kind == "array" and word.lower() not in ("null", "none"):
-        return _parse_list(schema, word)
-    return _NO_MATCH
-
-
-def _is_structure(schema: Schema, word: str) -> bool:
-    """Whether the word is meant as JSON, even if it is invalid, and not as lines of text."""
-    body = LEADING_COMMENTS.sub("", word, count=1)
-    if schema.get("type") != "array":
-        return body.startswith("{")
-    return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
-
-
-def _parse_structure(text: str) -> Any:
-    """Parse a list or an object, written as JSON or as a Python literal."""
-    # JSON allows only a few kinds of whitespace, so turn leading whitespace into plain spaces. The line breaks stay,
-    # so that an error names the right line.
-    text = re.sub(r"\A\s+", lambda space: re.sub(r"[^\r\n]", " ", space[0]), text.rstrip())
-    try:
-        return parse_json(text)
-    except RecursionError:
-        raise ValueError("nested too deeply") from None
-    except msgspec.DecodeError as error:
-        value = _python_literal(text)
-        if value is _NO_MATCH:
-            raise ValueError(_syntax_problem(error, text)) from None
-        return value
-
-
-def _python_literal(text: str) -> Any:
-    with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-        if len(text) <= LITERAL_CHARS:
-            return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(text.strip())))
-    return _NO_MATCH
-
-
-def _syntax_problem(error: Exception, text: str) -> str:
-    problem = describe_json_error(error, text)
-    has_lost_its_quotes = not re.search("[\"'\n]", text)
-    return f"{problem}; {_QUOTING_ADVICE}" if has_lost_its_quotes else problem
-
-
-def _parse_list(schema: Schema, word: str) -> list[Any]:
-    """Parse a list with one item per line, or with items between commas. A sentence with a comma is one item."""
-    lines = _LINE_END.split(word)
-    if schema.get("format") == "ndarray":
-        return parse_table(lines, has_integers=_has_integers(schema))
-    parts = [line for line in lines if line.strip()]
-    if len(parts) == 1 and not word.startswith("{") and not _is_sentence(schema, word):
-        parts = word.split(",")
-    return [_from_text(_item_schema(schema, index), part) for index, part in enumerate(parts)]
-
-
-def _is_sentence(array: Schema, word: str) -> bool:
-    return _has_strings(array) and " " in word
+def _is_object_for(schema: Schema, value: object) -> bool:
+    """Whether a value is an object whose keys the schema allows. A dict allows all keys, and a class its fields."""
+    if not isinstance(value, dict):
+        return False
+    objects = [member for member in alternatives(schema) if member.get("type") == "object"]
+    return any("properties" not in member or value.keys() <= member["properties"].keys() for member in objects)
 
 
 def _has_strings(array: Schema) -> bool:

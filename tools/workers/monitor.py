@@ -6,6 +6,12 @@ that thread, so that only the job that it runs is blamed for the hang.
 
 A blocked worker is *spared*, that is, left alone, while the blocking call or job is within its own time limit, or while
 a debugger is active.
+
+The monitor looks for the blocking thread in up to three steps:
+
+1. If the worker's control thread still runs, the GIL is free, so the loop's own thread is blocked.
+2. Otherwise, if exactly one thread uses CPU time, that thread holds the GIL.
+3. Otherwise, every thread in the user's code is a suspect, except those that are seen to wait for the GIL.
 """
 
 from __future__ import annotations
@@ -18,7 +24,6 @@ import re
 import signal
 import time
 from collections.abc import Callable, Collection
-from math import inf
 from typing import Final
 
 from zmesh import AgentNetwork
@@ -32,7 +37,7 @@ from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.control.thread import BLOCKED_CHECKS
 from zmesh.node.network import node_of
-from zmesh.tools.hang_watchdog import HANG_SIGNAL
+from zmesh.tools.hang_watchdog import HANG_SIGNAL, IN_DEBUGGER
 from zmesh.tools.workers.channel import Unhealthy
 from zmesh.tools.workers.heartbeat import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.process import WorkerProcess
@@ -50,9 +55,9 @@ MAX_DUMP_BYTES: Final = 16 * 1024 * 1024
 # A thread that wakes this many times within ``INTERRUPT_TIMEOUT_S`` is assumed to be waiting for the GIL. Such a thread
 # wakes every 5 ms, so it reaches the threshold even on a loaded machine.
 GIL_WAKEUPS: Final = 10
-# A thread that uses this many CPU ticks within ``CPU_SAMPLE_S`` counts as busy. A thread that only waits for the GIL
-# uses about one tick.
-COMPUTING_TICKS: Final = 4
+# A thread counts as busy if it uses this much CPU time within ``CPU_SAMPLE_S``, in the kernel's units (normally 10 ms).
+# A thread that only waits for the GIL uses about one unit.
+BUSY_CPU_TIME: Final = 4
 # A thread whose innermost frame is in one of these files has released the GIL.
 WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")
 
@@ -111,6 +116,7 @@ class HangMonitor:
         else:
             self._silent_s = 0.0
         self._last_tick = tick
+        # From now on, and until its next tick, the worker counts as not answering.
         if self._silent_s >= BLOCKED_CHECKS * self._timers.idle_interval_s:
             self._worker.stalled_tick = tick
         if self._worker.is_stopping:
@@ -119,18 +125,23 @@ class HangMonitor:
         config = self._node.config
         spared_until = self._worker.timestamp(SPARED_OFFSET)
         is_spared = now < spared_until
-        is_debugging = spared_until == inf
         overdue_s = self._silent_s - config.hang_timeout_s
-        has_just_timed_out = 0 <= overdue_s < self._timers.idle_interval_s
+
+        # A worker is late if it is silent beyond the timeout without being spared, or if it takes too long to stop.
         is_silent_too_long = overdue_s >= 0 and not is_spared
         is_stopping_too_long = self._stopping_s >= config.grace_period_s + LATE_STOP_S
         is_late = is_silent_too_long or is_stopping_too_long
         # A timeout of 0 turns hang detection off.
         if config.hang_timeout_s and is_late and not self._worker.is_answering:
             self._is_hung.set()
-        elif has_just_timed_out and is_spared and not is_debugging:
-            self._on_spared()
+        elif is_spared and spared_until != IN_DEBUGGER:
+            # Slow code may keep running. Tell the supervisor when the timeout passes, so that it can add a worker.
+            has_just_timed_out = 0 <= overdue_s < self._timers.idle_interval_s
+            if has_just_timed_out:
+                self._on_spared()
         return self._timers.next_idle_check(now)
+
+    # -- ending a hang -------------------------------------------------------------------------------------------------
 
     async def _interrupt(self) -> Hang:
         """Signal the thread that probably blocks the worker, and find the suspected code and jobs in the stack dump."""
@@ -145,7 +156,7 @@ class HangMonitor:
             waiters = await self._gil_waiters(waits_before)
             stacks = suspect_stacks(dump, waiters, is_thread_known=False) or stacks
 
-        # The stack of a job has a frame whose function name is a label that identifies the job.
+        # The stack of a job has a frame whose function name is a *label*, with the job's uid and retry policy.
         labels = (read_label(function) for stack in stacks for _, _, function, _ in stack)
         suspects = {label.uid: label.policy for label in labels if label}
         return Hang(
@@ -204,6 +215,9 @@ class HangMonitor:
         self._worker.send_signal(signal.SIGKILL)
 
 
+# -- inspecting another process's threads ------------------------------------------------------------------------------
+
+
 async def _computing_thread(pid: int) -> int | None:
     """Return the id of the process's only busy thread, which presumably holds the GIL.
 
@@ -212,7 +226,7 @@ async def _computing_thread(pid: int) -> int | None:
     before = thread_cpu_ticks(pid)
     await asyncio.sleep(CPU_SAMPLE_S)
     after = thread_cpu_ticks(pid)
-    busy = [thread for thread, ticks in after.items() if ticks - before.get(thread, 0) >= COMPUTING_TICKS]
+    busy = [thread for thread, cpu_time in after.items() if cpu_time - before.get(thread, 0) >= BUSY_CPU_TIME]
     return busy[0] if len(busy) == 1 else None
 
 

@@ -18,7 +18,7 @@ from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.options import NodeSettings, keystore_of
 from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
 from zmesh.tools.node_log import NodeLog
-from zmesh.tools.workers.channel import Stop
+from zmesh.tools.workers.channel import Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.former_workers import FormerWorkers
 from zmesh.tools.workers.handover import Subscribers, TemporarySubscribers, hand_over
@@ -50,12 +50,16 @@ def backoff_s(exits: int) -> float:
 class Supervisor:
     """Replaces the workers of a ``WorkerPool`` when they exit, become unhealthy, or run old code.
 
-    Each worker has a number, which is part of its node's name. A *restart task* for each number restarts its worker
-    with exponential backoff. A rolling restart starts a worker under the lowest free number, gives that number a
-    restart task once the worker serves, and then retires an old number.
+    Each worker has a number, which is part of its node's name. The supervisor reacts to four events:
 
-    If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``). While slow code
-    blocks all workers, one extra *surge worker* serves new calls.
+    - A worker exits. The *supervision task* of its number starts another one, with exponential backoff.
+    - A worker becomes unhealthy. A successor starts under a free number, and then the worker stops.
+    - Slow code blocks all workers. One extra *surge worker* serves new calls meanwhile.
+    - SIGHUP or ``--reload`` requests a *deployment*, by setting the event ``stop.restart``. All workers are replaced,
+      one at a time if possible. ``unless(stop.restart, ...)`` gives up a worker's start when such a request arrives,
+      because that worker may already have outdated code.
+
+    If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``).
     """
 
     def __init__(
@@ -75,19 +79,19 @@ class Supervisor:
         self._stop = stop
         self._worker_count = settings.workers or 1
         self._incidents = node_of(network).plane.runtime.incidents
-        self._restart_tasks: dict[int, asyncio.Task[None]] = {}
+        self._supervision_tasks: dict[int, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
         # The numbers whose first worker has either started or failed.
         self._tried: set[int] = set()
         self.first_round = asyncio.Event()  # Each worker has started, or has failed to.
         self.all_started = asyncio.Event()
-        # A restart holds this lock, and so does the replacement of an unhealthy worker.
+        # A deployment holds this lock, and so does the replacement of an unhealthy worker.
         self._replacing = asyncio.Lock()
         # How many workers in a row have reached the memory limit within ``STABLE_S``.
         self._early_replacements = 0
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
-        self._temporary: TemporarySubscribers | None = None
+        self._temporary_subscribers: TemporarySubscribers | None = None
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
         self.pool = WorkerPool(network, echo, settings, log, stop, self._former_workers, prompt=prompt)
         node_of(network).initial_sync.awaits_workers = True
@@ -133,7 +137,7 @@ class Supervisor:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
                     async with self._replacing:
-                        await self._restart()
+                        await self._deploy()
                     self._group.create_task(self._release_callers())
         except* ConfigurationError as failures:
             raise failures.exceptions[0] from None
@@ -155,7 +159,9 @@ class Supervisor:
 
     def _supervise(self, worker: WorkerProcess, *, is_started: bool = False) -> None:
         self.pool.current[worker.number] = worker
-        self._restart_tasks[worker.number] = self._group.create_task(self._keep_running(worker, is_started=is_started))
+        self._supervision_tasks[worker.number] = self._group.create_task(
+            self._keep_running(worker, is_started=is_started)
+        )
 
     async def _keep_running(self, worker: WorkerProcess, *, is_started: bool) -> None:
         """Start a worker, and another one whenever it exits."""
@@ -163,8 +169,9 @@ class Supervisor:
         while True:
             with contextlib.suppress(WorkerFailed):
                 if not is_started:
-                    await self.pool.start(worker, self._temporary)
+                    await self.pool.start(worker, self._temporary_subscribers)
                 await self._put_in_service(worker)
+                # A worker that survives for ``STABLE_S`` resets the backoff.
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
                 if not worker.has_exited:
@@ -192,9 +199,9 @@ class Supervisor:
     async def _put_in_service(self, worker: WorkerProcess) -> None:
         """Give a started worker the events that were collected for it, and begin to watch its health."""
         self._note_attempt(worker)
-        if self._temporary is not None:
+        if self._temporary_subscribers is not None:
             async with self._replacing:
-                await self._hand_over(self._temporary, worker)
+                await self._hand_over(self._temporary_subscribers, worker)
         self._group.create_task(self._replace_when_unhealthy(worker))
 
     def _note_attempt(self, worker: WorkerProcess) -> None:
@@ -208,8 +215,8 @@ class Supervisor:
         self._group.create_task(self._release_callers())
 
     async def _stop_supervising(self, number: int) -> WorkerProcess:
-        """End the restart task of a number. Returns its worker, which may still run."""
-        await cancelled(self._restart_tasks.pop(number))
+        """End the supervision task of a number. Returns its worker, which may still run."""
+        await cancelled(self._supervision_tasks.pop(number))
         self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=self.pool.current[number].name)
         return self.pool.current.pop(number)
 
@@ -231,33 +238,47 @@ class Supervisor:
     # -- unhealthy and blocked workers ---------------------------------------------------------------------------------
 
     async def _replace_when_unhealthy(self, worker: WorkerProcess) -> None:
-        """Start a successor, and then stop the worker. If the two cannot overlap, the restart task starts it later."""
+        """Wait until a worker becomes unhealthy, arrange for its replacement, and then stop it."""
         began = time.monotonic()
         unhealthy = await worker.wait_until_unhealthy()
         if unhealthy is None:
             return
         if worker not in self.pool.unhealthy:
             self.pool.report_unhealthy(worker, unhealthy)
-        if not unhealthy.stack:
-            # The worker does not hang. Back off, because each new one may exceed the memory limit with its first call.
-            if time.monotonic() - began < STABLE_S:
-                self._early_replacements += 1
-            else:
-                self._early_replacements = 0
-            await asyncio.sleep(backoff_s(self._early_replacements))
+        # A hang is reported with a stack. The only other fault is the use of too much memory.
+        exceeds_memory_limit = not unhealthy.stack
+        if exceeds_memory_limit:
+            await self._back_off_after_memory_limit(lifetime_s=time.monotonic() - began)
         async with self._replacing:
-            can_overlap = await self._can_overlap(worker)
-            # A handover waits for the running work. Skip it if that work is allowed to take unlimited time.
-            hands_over = worker is self._only_worker and not unhealthy.may_finish_work
-            predecessor = worker if hands_over else None
-            if can_overlap:
-                has_successor = await self._start_successor(predecessor)
-                if has_successor:
-                    worker = await self._stop_supervising(worker.number)
-            else:
-                await self._start_temporary_subscribers(predecessor)
+            outgoing = await self._prepare_replacement(worker, unhealthy)
         await asyncio.sleep(self._settling_s)
-        await self._stop_unhealthy(worker)
+        await self._stop_unhealthy(outgoing)
+
+    async def _back_off_after_memory_limit(self, lifetime_s: float) -> None:
+        """Delay a replacement, because each new worker may exceed the memory limit with its first call."""
+        if lifetime_s < STABLE_S:
+            self._early_replacements += 1
+        else:
+            self._early_replacements = 0
+        await asyncio.sleep(backoff_s(self._early_replacements))
+
+    async def _prepare_replacement(self, worker: WorkerProcess, unhealthy: Unhealthy) -> WorkerProcess:
+        """Start an unhealthy worker's successor if possible, and return the process to stop.
+
+        Without a successor, the worker keeps its supervision task, which starts another process after its exit.
+        """
+        can_overlap = await self._can_overlap(worker)
+        # A handover waits for the running work. Skip it if that work is allowed to take unlimited time.
+        hands_over = worker is self._only_worker and not unhealthy.may_finish_work
+        predecessor = worker if hands_over else None
+        if not can_overlap:
+            await self._start_temporary_subscribers(predecessor)
+            return worker
+        has_successor = await self._start_successor(predecessor)
+        if not has_successor:
+            return worker
+        # If the worker has exited meanwhile, its number may have a new process, which is now surplus too.
+        return await self._stop_supervising(worker.number)
 
     async def _start_successor(self, predecessor: WorkerProcess | None) -> bool:
         """Start a worker under a free number, with the subscriptions of ``predecessor``. Returns whether it started."""
@@ -265,6 +286,7 @@ class Supervisor:
         with contextlib.suppress(WorkerFailed):
             await unless(self._stop.restart, self.pool.start(successor, predecessor, is_replacement=True))
         if successor not in self.pool.announced:
+            # The start has failed, or was given up for a deployment.
             await self.pool.stop_workers([successor])
             return False
         await self._hand_over(predecessor, successor)
@@ -291,7 +313,11 @@ class Supervisor:
             await self.pool.stop_worker(worker)
 
     async def _can_overlap(self, worker: WorkerProcess) -> bool:
-        """Whether a worker with another name can take over while this one runs."""
+        """Whether a worker with another name can take over while this one runs.
+
+        That is impossible if messages are tied to this worker. An agent with a fixed id can exist only once, the ids of
+        message handlers derive from the worker's name, and the journal of durable messages is stored under that name.
+        """
         loaded = await worker.wait_until_loaded()
         needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
         return worker.is_serving and not (needs_name or self._settings.reload)
@@ -303,16 +329,20 @@ class Supervisor:
             workers = self.pool.serving
             are_all_blocked = bool(workers) and not any(worker.is_answering for worker in workers)
             if are_all_blocked and await self._can_overlap(workers[0]):
-                surge = self.pool.spawn(self.pool.free_number())
-                with contextlib.suppress(WorkerFailed):
-                    await unless(self._stop.restart, self._run_surge_worker(surge))
-                self.pool.print_traceback(surge)
-                if surge.unhealthy is not None and surge.unhealthy.may_finish_work:
-                    self.pool.report_unhealthy(surge, surge.unhealthy)
-                    self._group.create_task(self._stop_unhealthy(surge))
-                else:
-                    await self.pool.stop_worker(surge)
+                await self._add_surge_worker()
             self.pool.blocked.clear()
+
+    async def _add_surge_worker(self) -> None:
+        """Run a surge worker for as long as it is needed and healthy, and then stop it."""
+        surge = self.pool.spawn(self.pool.free_number())
+        with contextlib.suppress(WorkerFailed):
+            await unless(self._stop.restart, self._run_surge_worker(surge))
+        self.pool.print_traceback(surge)
+        if surge.unhealthy is not None and surge.unhealthy.may_finish_work:
+            self.pool.report_unhealthy(surge, surge.unhealthy)
+            self._group.create_task(self._stop_unhealthy(surge))
+        else:
+            await self.pool.stop_worker(surge)
 
     async def _run_surge_worker(self, surge: WorkerProcess) -> None:
         """Start the surge worker, and ask it to stop once it is idle and another worker answers again."""
@@ -322,9 +352,9 @@ class Supervisor:
                 surge.send(Stop(skips_grace_period=False, only_if_idle=True))
             await asyncio.sleep(SURGE_POLL_S)
 
-    # -- new code ------------------------------------------------------------------------------------------------------
+    # -- deployments ---------------------------------------------------------------------------------------------------
 
-    async def _restart(self) -> None:
+    async def _deploy(self) -> None:
         """Replace all workers. If the new code does not start, the remaining old workers stay."""
         has_fixed_ids = any(worker.loaded and worker.loaded.has_fixed_ids for worker in self.pool.current.values())
         is_rolling = not (self._settings.reload or has_fixed_ids)
@@ -359,20 +389,21 @@ class Supervisor:
         return f"{self.pool.prefix}{number}" in await asyncio.to_thread(keystore.journals)
 
     async def _replace(self, number: int) -> bool:
-        """Replace one worker. Return False if the new one has failed, or another restart was requested meanwhile."""
+        """Replace one worker. Return False if the new one has failed, or a deployment was requested meanwhile."""
         worker = self.pool.spawn(self.pool.free_number())
-        predecessor = self._temporary or self._only_worker
+        predecessor = self._temporary_subscribers or self._only_worker
         try:
             await unless(self._stop.restart, self.pool.start(worker, predecessor, is_replacement=True))
         except WorkerFailed:
-            self._report_failed_restart(worker)
+            self._report_failed_deployment(worker)
             return False
         if worker not in self.pool.announced:
+            # The start was given up for the next deployment.
             await self.pool.stop_workers([worker])
             return False
         await asyncio.gather(asyncio.sleep(self._settling_s), self._hand_over(predecessor, worker))
         if not worker.is_serving:
-            self._report_failed_restart(worker)
+            self._report_failed_deployment(worker)
             return False
         self._supervise(worker, is_started=True)
         await self._remove_workers([number])
@@ -387,7 +418,7 @@ class Supervisor:
             try:
                 is_loaded = await unless(self._stop.restart, worker.wait_until_loaded()) is not None
             except WorkerFailed:
-                self._report_failed_restart(worker)
+                self._report_failed_deployment(worker)
                 is_loaded = False
             if not is_loaded:
                 await self.pool.stop_workers(workers)
@@ -410,7 +441,7 @@ class Supervisor:
             with contextlib.suppress(WorkerFailed):
                 await self.pool.wait_until_announced(worker, must_be_healthy=False)
 
-    def _report_failed_restart(self, worker: WorkerProcess) -> None:
+    def _report_failed_deployment(self, worker: WorkerProcess) -> None:
         self.pool.last_traceback = ""
         self.pool.print_traceback(worker)
         source = self._network.node_id
@@ -443,15 +474,17 @@ class Supervisor:
         return workers[0] if workers and self._worker_count == 1 else None
 
     async def _start_temporary_subscribers(self, old: WorkerProcess | None) -> None:
-        if self._temporary is None and old is not None and old.subscriptions:
-            self._temporary = TemporarySubscribers(self._network, old.subscriptions)
-            await self._temporary.start()
-            await self._hand_over(old, self._temporary)
+        """Take over the subscriptions of a worker that must stop before its successor can start."""
+        if self._temporary_subscribers is None and old is not None and old.subscriptions:
+            self._temporary_subscribers = TemporarySubscribers(self._network, old.subscriptions)
+            await self._temporary_subscribers.start()
+            await self._hand_over(old, self._temporary_subscribers)
 
     async def _hand_over(self, old: Subscribers | None, new: Subscribers) -> None:
+        """Move the subscriptions of ``old``, if any, to ``new``. Temporary subscribers are closed once relieved."""
         if old is not None:
             timeout_s = RELOAD_GRACE_S if self._settings.reload else self._network.config.grace_period_s
             await hand_over(old, new, self._settling_s, timeout_s)
-        if self._temporary is not None and old is self._temporary and new.is_serving:
-            await self._temporary.close()
-            self._temporary = None
+        if self._temporary_subscribers is not None and old is self._temporary_subscribers and new.is_serving:
+            await self._temporary_subscribers.close()
+            self._temporary_subscribers = None

@@ -10,6 +10,7 @@ from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import IncidentKind, JobState
 from zmesh.tools.commands import doctor
+from zmesh.tools.commands.findings import Finding
 
 pytestmark = pytest.mark.computes
 
@@ -68,8 +69,8 @@ async def test_a_blocked_job_is_listed_counted_and_reported(mesh):
     expected = zmesh.JobCounts(function="order", asking=8, blocked=1, stuck=1, workers=1, obstacle=reason)
     assert await node.jobs.counts() == [replace(expected, queue_bytes=9 << 10, queue_limit_bytes=512 << 20)]
     assert problems(node, IncidentKind.JOBS_BLOCKED) == [reason]
-    assert await doctor.jobs(node) == [
-        doctor.Finding(False, "1 of the 9 unfinished jobs of order cannot continue", reason)
+    assert await doctor.check_jobs(node) == [
+        Finding(False, "1 of the 9 unfinished jobs of order cannot continue", reason)
     ]
     with pytest.raises(zmesh.RequestTimeout, match="charge"):
         await job.result(1.0)

@@ -20,16 +20,10 @@ from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.frontend.authorization import ClientRights, Frontend
-from zmesh.gateway.mcp.assistant import (
-    CLIENT_TIMEOUT_S,
-    MAX_HELD,
-    MAX_HELD_BYTES,
-    MAX_LISTED,
-    MAX_MESSAGES,
-    MAX_WAIT_S,
-    Assistant,
-)
+from zmesh.gateway.mcp.assistant import MAX_LISTED, Assistant
+from zmesh.gateway.mcp.inbox import CLIENT_TIMEOUT_S, MAX_HELD, MAX_HELD_BYTES, MAX_MESSAGES
 from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MAX_BATCH_MESSAGES, SUPPORTED, VERSION
+from zmesh.gateway.mcp.tool_parameters import MAX_WAIT_S
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
 from zmesh.tools.commands.mcp import StdioServer
 

@@ -12,7 +12,7 @@ from zmesh import AuthorityMember, DialCheck, Incident, NetworkConfig, NodeInfo,
 from zmesh.base.records import NodeRecord, RelayAddress, RelayPart
 from zmesh.node.admin.connectivity import check_dialling
 from zmesh.testing import World, direct
-from zmesh.tools.commands.doctor import dial_findings, members, relay_findings
+from zmesh.tools.commands.doctor import check_members, dial_findings, relay_findings
 
 
 def record(name: str, **fields: object) -> NodeRecord:
@@ -84,7 +84,7 @@ def test_doctor_gives_the_one_way_connection_as_the_reason_for_a_silent_member(t
         authority=list,
         info=lambda: SimpleNamespace(mesh="default", relays=()),
     )
-    server, desk = members(network)
+    server, desk = check_members(network)
     assert (server.advice, desk.advice.split()[0]) == ("it has no way back", "check")
 
 
@@ -97,6 +97,6 @@ def test_doctor_advises_to_forget_a_machine_only_while_a_ca_is_connected(tmp_pat
         authority=lambda: [AuthorityMember(node_id="server", is_founding=True, is_there=has_ca)],
         info=lambda: SimpleNamespace(mesh="default", relays=()),
     )
-    (desk,) = members(network)
+    (desk,) = check_members(network)
     assert ("zmesh forget desk" in desk.advice) == has_ca
     assert ("zmesh authority restore" in desk.advice and str(tmp_path) in desk.advice) != has_ca

@@ -17,7 +17,8 @@ from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.messaging.protocol.control import ActivityReport, AskActivity, decode_control, encode_control
 from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame, Subscribe
-from zmesh.tools.commands.doctor import latest_incidents, problems
+from zmesh.tools.commands.doctor import check_problems
+from zmesh.tools.commands.findings import latest_incidents
 
 pytestmark = pytest.mark.computes
 
@@ -28,7 +29,7 @@ def kinds(network: zmesh.AgentNetwork) -> list[tuple[str, str]]:
 
 async def faults(network: zmesh.AgentNetwork) -> list[str]:
     """What the doctor says of the problems of all nodes."""
-    return [f"{each.text} {each.advice}" for each in await problems(network) if each.is_well is False]
+    return [f"{each.text} {each.advice}" for each in await check_problems(network) if each.is_well is False]
 
 
 def swallow(mesh: SimulatedMesh, name: str, *types: type) -> list[type]:
@@ -323,7 +324,7 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
         link_of(b, "a").append_control(decode_control(msgspec.msgpack.encode(elements[:6])))
 
     node_of(b).plane.dispatcher.register_control(AskActivity, as_before)
-    found = [(each.is_well, each.text.partition(":")[0]) for each in await problems(a)]
+    found = [(each.is_well, each.text.partition(":")[0]) for each in await check_problems(a)]
     assert found == [(True, "no ongoing problems on a"), (None, "b was not checked")]
 
 

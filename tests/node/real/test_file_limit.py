@@ -93,7 +93,7 @@ def test_a_node_without_descriptors_stays_idle_says_so_and_recovers(home, loop):
                     knock(stack, robot, home)
                     assert await robot.cpu_share() < 0.05
                     assert "limit of open files" in describe_unresponsive_node(depot.config)
-                    assert await doctor.blocked_ports(depot) == []
+                    assert await doctor.check_firewalls(depot) == []
                 await robot.order(400)
                 await robot.until(lambda state: not state["reasons"])
                 await until(lambda: not shortage_of_robot(depot), "the mesh knows")

@@ -11,7 +11,8 @@ from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.security import AuditQuery
 from zmesh.testing.environment.data_plane import DataFrame
-from zmesh.tools.commands.doctor import problems, summary_reports
+from zmesh.tools.commands.doctor import check_problems
+from zmesh.tools.commands.findings import summary_reports
 from zmesh.tools.commands.members import agents, members
 from zmesh.tools.commands.messages import topics
 from zmesh.tools.framework.context import CommandContext
@@ -75,7 +76,7 @@ async def test_queries_reach_every_node_and_leave_only_a_pool_of_connections(mes
         await mesh.until(is_within_pool, 3, "the other connections are closed")
         return asking.result()
 
-    assert [finding.text for finding in await answer(problems, network)] == ["no ongoing problems on 61 nodes"]
+    assert [finding.text for finding in await answer(check_problems, network)] == ["no ongoing problems on 61 nodes"]
     entries, unreached = await answer(node_of(network).topic_list.collect, ">", 2.0)
     assert (len(entries), unreached) == (ROBOTS + 1, [])
     await answer(partial(network.all_losses, on_unreached=unreached.append))
@@ -127,7 +128,7 @@ async def test_silent_nodes_are_one_finding_and_hold_neither_the_doctor_nor_conn
     receive = process.receive
     process.receive = lambda now, sender, message: isinstance(message, DataFrame) or receive(now, sender, message)
     began = mesh.now
-    reports = list(summary_reports(await hub.call(problems, hub.network)))
+    reports = list(summary_reports(await hub.call(check_problems, hub.network)))
     assert mesh.now - began < 17
     assert len([report for report in reports if report.event]) > ROBOTS
     entries = [line.partition(",")[0] for report in reports for line in report.lines if line[:2] in ("!!", "??")]

@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.support.directed import directed, hub_of
-from zmesh.tools.commands.doctor import latest_incidents
+from zmesh.tools.commands.findings import latest_incidents
 
 DAY_S = 86_400
 

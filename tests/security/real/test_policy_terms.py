@@ -17,7 +17,7 @@ from zmesh.security.policy.signed import sign_policy
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import encode_ruling, signed_part
 from zmesh.tools.admin.policy import version_of
-from zmesh.tools.commands.doctor import other_policies
+from zmesh.tools.commands.doctor import check_policies
 
 EVERYTHING = '[everyone]\nmay.do = "everything"\n'
 FIRST = EVERYTHING + "# the first\n"
@@ -63,7 +63,7 @@ async def test_a_node_that_keeps_a_former_delegates_policy_is_reported_until_the
         assert ([node.number for node in status.nodes], status.missing) == ([1, 1], ["lamp"])
         assert "# the policy differs on lamp" in await command(mesh, "desk", "policy", "show")
         assert (await mesh["desk"].apply_policy(FIRST, timeout_s=PATIENCE_S)).reach.is_complete
-        assert await other_policies(mesh["desk"]) == []
+        assert await check_policies(mesh["desk"]) == []
 
 
 @in_loop

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.support.directed import DirectedMesh, directed
-from zmesh.tools.commands.doctor import strong_store
+from zmesh.tools.commands.doctor import check_store
 
 
 @directed
@@ -15,5 +15,5 @@ async def test_doctor_counts_a_voter_that_another_node_has_taken_over_as_reachab
     await first.call(first.network.state.strong("plan").put, b"go")
     first.host.kill()
     await asyncio.sleep(15.0)
-    finding = await second.call(strong_store, second.network)
+    finding = await second.call(check_store, second.network)
     assert finding.is_well, finding.text

@@ -367,11 +367,11 @@ def test_the_status_names_the_successor_after_an_interrupted_handover_of_a_vote(
         async with place.network as network:
             if len(starts) == 1:
                 await network.state.strong("key").put(b"")
-                assert (await doctor.strong_store(network)).is_well
+                assert (await doctor.check_store(network)).is_well
                 await asyncio.sleep(5.0)
             else:
                 await asyncio.sleep(3.0)
-                assert not (await doctor.strong_store(network)).is_well
+                assert not (await doctor.check_store(network)).is_well
                 voters.extend(voter.node_id for voter in (await network.state.strong_status()).voters)
 
     async def scenario(simulation: Simulation) -> None:

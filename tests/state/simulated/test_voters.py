@@ -152,7 +152,7 @@ async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: Simu
 
     command = mesh.network("c", client=True)
     await command.join_network(laptop.info().addresses)
-    finding = await doctor.strong_store(command)
+    finding = await doctor.check_store(command)
     assert (finding.is_well, "restart a" in finding.text) == (False, True)
 
     await server.join_network(laptop.info().addresses)

@@ -31,7 +31,8 @@ from zmesh.base.incidents import Shortage, lateness_cause
 from zmesh.node.admin import stall_detection
 from zmesh.security.crypto.certificates import why_revoked
 from zmesh.security.protocol.rulings import Ruling, Standing
-from zmesh.tools.commands.doctor import Finding, incident_finding, latest_incidents, merge_lost_voters
+from zmesh.tools.commands.doctor import merge_lost_voters
+from zmesh.tools.commands.findings import Finding, incident_finding, latest_incidents
 
 
 def findings(output: bytes) -> dict[str, tuple[bool, str | None]]:

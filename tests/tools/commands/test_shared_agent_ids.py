@@ -9,7 +9,7 @@ from zmesh.tools.framework.context import CommandContext
 
 async def duplicates_reported(network):
     rows = [line async for report in agents(CommandContext(network, 2.0, print)) for line in report.lines]
-    findings = [finding.text for finding in doctor.members(network)]
+    findings = [finding.text for finding in doctor.check_members(network)]
     return ["on two nodes" in " ".join(lines) for lines in (rows, findings)]
 
 

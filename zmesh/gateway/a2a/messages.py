@@ -3,6 +3,10 @@
 In the Agent2Agent protocol (A2A), a message is a list of *parts*, each of which is text, JSON data or a file. A
 function takes named arguments, so the parts are matched to its parameters by their JSON schemas. For ``def
 search(query: str)``, both ``{"text": "cats"}`` and ``{"data": {"query": "cats"}}`` mean ``search(query="cats")``.
+
+A *bare value* is one without a parameter's name, such as that text. It goes to the *implied parameter*, which is
+normally the only required one that has no value yet. A file goes to a parameter that takes bytes or a *file class*: a
+class with the fields ``media_type`` and ``raw`` or ``url``, and optionally ``filename``.
 """
 
 from __future__ import annotations
@@ -49,7 +53,8 @@ MAX_SCHEMA_CHARS: Final = 4000
 # Protocol Buffers have only doubles, so clients write 3.0 for 3. This pattern finds the ".0". It also matches whole
 # strings, as group 1, so that a substitution can leave them unchanged.
 _WHOLE_FRACTIONS: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")|\.0++(?![0-9eE])')
-_FILE_FIELDS: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
+# This maps each field of a file class to its name in a part.
+_PART_FIELD_NAMES: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
 
 
 class A2AErrorCode(enum.IntEnum):
@@ -180,8 +185,8 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
     names = dict(zip(kind.__struct_fields__, camel_case, strict=True))
     names |= {name: name for name in camel_case}
     found: Json = {}
-    for given, value in fields_of(raw, names).items():
-        name = names[given]
+    for spelling, value in fields_of(raw, names).items():
+        name = names[spelling]
         if name == "data":
             found[name] = value
         elif name == "parts" and is_array(value):
@@ -194,14 +199,14 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
 # -- from parts to values ----------------------------------------------------------------------------------------------
 
 
-def _with_linked_schemas(info: FunctionInfo) -> FunctionInfo:
+def _with_resolved_references(info: FunctionInfo) -> FunctionInfo:
     return msgspec.structs.replace(info, arguments=linked(info.arguments))
 
 
 def text_parameter(info: FunctionInfo) -> str | None:
     """The parameter that gets the text of a message without other parts; None if that text must be JSON."""
-    info = _with_linked_schemas(info)
-    name = _parameter_for_text(info, {})
+    info = _with_resolved_references(info)
+    name = _implied_parameter(info, {})
     return name if name is not None and not _takes_object(info.arguments["properties"][name]) else None
 
 
@@ -213,59 +218,114 @@ def file_parameters(info: FunctionInfo) -> list[str]:
 def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     """The arguments that a message means, in JSON. The function checks them. Raises ``A2AError``, ``UsageError``."""
     for_files = file_parameters(info)
-    info = _with_linked_schemas(info)
+    info = _with_resolved_references(info)
     parameters: Json = info.arguments.get("properties", {})
     arguments: Json = {}
 
-    # Data parts come first. Files then fill the free file parameters, and the text supplies what is still missing.
+    # Data parts come first.
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
     for value in data:
         arguments |= _as_named_arguments(value, info, arguments)
         # The function will refuse these arguments anyway, and further parts could add millions more.
         if len(arguments) > len(parameters):
             break
+
+    # Files fill the file parameters that are still free.
     for part in _files(parts):
         name = next((name for name in for_files if name not in arguments), None)
         if name is None:
             more = "no more files" if for_files else "no files"
             raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
         arguments[name] = _file_value(part, parameters[name])
+
+    # The text supplies what is still missing. If the data parts have all required arguments, it is only a remark.
     text = _text(parts)
-    # If the data parts have all required arguments, the text is only a remark.
-    is_complete = bool(data) and not _missing(info, arguments)
+    is_complete = bool(data) and not _missing_parameters(info, arguments)
     if text is not None and parameters and not is_complete:
-        arguments = _from_text(text, info, arguments) | arguments
-    return _encoded(arguments, for_job=f"the arguments of {info.name}" if info.durable else "")
+        arguments = _arguments_in_text(text, info, arguments) | arguments
+
+    json = compact(raw_of(arguments))
+    # A job stores its arguments, which limits their size.
+    if info.durable:
+        checked_size(json, f"the arguments of {info.name}", is_json=True)
+    return _with_integers(json)
 
 
-def _from_text(text: str, info: FunctionInfo, given: Json) -> Json:
+def _arguments_in_text(text: str, info: FunctionInfo, assigned: Json) -> Json:
     """The arguments that the text of a message adds."""
-    name = _parameter_for_text(info, given)
+    name = _implied_parameter(info, assigned)
     if name is not None:
         schema = info.arguments["properties"][name]
         if accepts_string(schema):
             return {name: text}
-        return _as_named_arguments(coerce_text(text, schema), info, given)
+        return _as_named_arguments(coerce_text(text, schema), info, assigned)
+
+    # Without an implied parameter, only a JSON object of arguments is of use. Other text is an error if arguments are
+    # missing, and is otherwise ignored.
     value = json_or_string(text)
-    if is_object(value) or _missing(info, given):
-        return _as_named_arguments(value, info, given)
+    if is_object(value) or _missing_parameters(info, assigned):
+        return _as_named_arguments(value, info, assigned)
     return {}
+
+
+def _as_named_arguments(value: Raw, info: FunctionInfo, assigned: Json) -> Json:
+    """Convert a JSON value, which is an object of arguments or a bare value, to named arguments.
+
+    An object is ambiguous if the implied parameter takes an object too. It then counts as a bare value, unless it has
+    the parameter's name as a key. For ``def ship(order: Order)``, ``{"id": 7}`` and ``{"order": {"id": 7}}`` mean the
+    same.
+    """
+    parameters = info.arguments.get("properties", {})
+    name = _implied_parameter(info, assigned)
+    try:
+        if is_object(value):
+            is_bare_value = name is not None and _takes_object(parameters[name]) and not fields_of(value, [name])
+            if not is_bare_value:
+                return members_of(value, parameters)
+    except msgspec.DecodeError as error:
+        raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
+    if name is None:
+        raise InvalidArguments(f"{info.name} takes its arguments by name, in one JSON object")
+    return {name: value}
+
+
+def _implied_parameter(info: FunctionInfo, assigned: Json) -> str | None:
+    """Return the parameter that gets a bare value, or None. ``assigned`` has the arguments found so far.
+
+    It is the only required parameter that is missing. If none is missing, it is the first one without a value, provided
+    that it takes any string.
+    """
+    if missing := _missing_parameters(info, assigned):
+        return missing[0] if len(missing) == 1 else None
+    for name, schema in info.arguments.get("properties", {}).items():
+        if name not in assigned:
+            return name if accepts_string(schema) else None
+    return None
+
+
+def _missing_parameters(info: FunctionInfo, assigned: Json) -> list[str]:
+    parameters = info.arguments.get("properties", {})
+    return [name for name in info.arguments.get("required", ()) if name not in assigned and name in parameters]
 
 
 def answer_in(parts: Sequence[Part], schema: Json | None) -> bytes:
     """The answer to a question that a message means, in JSON. Raises ``A2AError``, ``UsageError``."""
-    return _encoded(_answer_value(parts, linked(schema or {})), for_job="the answer")
+    value = _answer_value(parts, linked(schema or {}))
+    json = compact(raw_of(value))
+    checked_size(json, "the answer", is_json=True)
+    return _with_integers(json)
 
 
 def _answer_value(parts: Sequence[Part], schema: Json) -> object:
     """Return the message's first file, or else its first data part, or else its text."""
-    for part in _files(parts):
+    files = _files(parts)
+    if files:
         if not _takes_file(schema):
             raise A2AError(
                 A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED,
                 "the task's request for input does not accept a file: send text or data",
             )
-        return _file_value(part, schema)
+        return _file_value(files[0], schema)
     for part in parts:
         if part.data is not msgspec.UNSET:
             return part.data
@@ -287,72 +347,35 @@ def _files(parts: Sequence[Part]) -> list[Part]:
     return [part for part in parts if part.raw is not None or part.url is not None]
 
 
-def _missing(info: FunctionInfo, given: Json) -> list[str]:
-    parameters = info.arguments.get("properties", {})
-    return [name for name in info.arguments.get("required", ()) if name not in given and name in parameters]
-
-
-def _parameter_for_text(info: FunctionInfo, given: Json) -> str | None:
-    """The parameter that gets the text of a message.
-
-    This is the only required parameter that is missing. If none is missing, it is the first one without a value,
-    provided that it takes any string.
-    """
-    if missing := _missing(info, given):
-        return missing[0] if len(missing) == 1 else None
-    for name, schema in info.arguments.get("properties", {}).items():
-        if name not in given:
-            return name if accepts_string(schema) else None
-    return None
-
-
-def _as_named_arguments(value: Raw, info: FunctionInfo, given: Json) -> Json:
-    """Convert a JSON value to named arguments.
-
-    The value is either an object of arguments, or the value of the only parameter that is missing.
-    """
-    parameters = info.arguments.get("properties", {})
-    name = _parameter_for_text(info, given)
-    try:
-        if is_object(value):
-            # If the missing parameter takes an object, then this is that object, unless it has the parameter's name.
-            is_single_argument = name is not None and _takes_object(parameters[name]) and not fields_of(value, [name])
-            if not is_single_argument:
-                return members_of(value, parameters)
-    except msgspec.DecodeError as error:
-        raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
-    if name is None:
-        raise InvalidArguments(f"{info.name} takes its arguments by name, in one JSON object")
-    return {name: value}
-
-
 def _takes_object(schema: object) -> bool:
-    return any(each.get("type") == "object" for each in alternatives(schema))
+    return any(choice.get("type") == "object" for choice in alternatives(schema))
 
 
-def _file_fields(choice: Json) -> set[str]:
+def _fields_of_file_class(choice: Json) -> set[str]:
     """The fields of a class that stands for a file; none for other schemas."""
     properties = choice.get("properties")
     if not isinstance(properties, dict):
         return set()
     fields = set(properties)
     has_required_fields = "media_type" in fields and ("raw" in fields or "url" in fields)
-    if has_required_fields and fields <= set(_FILE_FIELDS):
+    if has_required_fields and fields <= set(_PART_FIELD_NAMES):
         return fields
     return set()
 
 
 def _takes_file(schema: object) -> bool:
-    return any(each.get("contentEncoding") == "base64" or _file_fields(each) for each in alternatives(schema))
+    return any(
+        choice.get("contentEncoding") == "base64" or _fields_of_file_class(choice) for choice in alternatives(schema)
+    )
 
 
 def _file_value(part: Part, schema: object) -> object:
     """Convert a file part to what the schema takes: a class that stands for a file, or bytes in base64."""
     content = {"url": part.url} if part.raw is None else {"raw": _standard_base64(part.raw)}
-    for each in alternatives(schema):
-        if content.keys() <= _file_fields(each):
+    for choice in alternatives(schema):
+        if content.keys() <= _fields_of_file_class(choice):
             return content | {"filename": part.filename, "media_type": part.media_type}
-        if "raw" in content and each.get("contentEncoding") == "base64":
+        if "raw" in content and choice.get("contentEncoding") == "base64":
             return content["raw"]
     advice = (
         "the gateway does not fetch URLs: send the file's content in the part's `raw` field"
@@ -372,26 +395,22 @@ def _standard_base64(raw: str) -> str:
     return standard
 
 
-def _encoded(value: object, *, for_job: str) -> bytes:
-    """Encode a value as JSON, with whole numbers as integers.
-
-    If a job will store the value, ``for_job`` is its name for errors, and a value that is too large is refused.
-    """
-    json = compact(raw_of(value))
-    if for_job:
-        checked_size(json, for_job, is_json=True)
+def _with_integers(json: bytes) -> bytes:
+    """Rewrite whole numbers such as 3.0 as integers."""
     return _WHOLE_FRACTIONS.sub(rb"\1", json) if b".0" in json else json
 
 
 # -- from values to parts ----------------------------------------------------------------------------------------------
 
-_FileFields = dict[Literal["raw", "url", "filename", "media_type"], str | None]
+_FileResult = dict[Literal["raw", "url", "filename", "media_type"], str | None]
 
 
 def returns_bytes(info: FunctionInfo) -> bool:
     """Whether a string in the JSON of a function's result stands for bytes."""
     schema = linked(info.result)
-    return any(each.get("contentEncoding") == "base64" for each in alternatives(schema)) and not accepts_string(schema)
+    return any(choice.get("contentEncoding") == "base64" for choice in alternatives(schema)) and not accepts_string(
+        schema
+    )
 
 
 def may_return_file(info: FunctionInfo) -> bool:
@@ -408,12 +427,12 @@ def part_of(value: bytes, *, is_bytes: bool = False) -> Json:
         text = decode_json(msgspec.json.Decoder(str).decode, value)
         return {"raw": text, "mediaType": "application/octet-stream"} if is_bytes else {"text": text}
     with contextlib.suppress(msgspec.DecodeError):
-        fields = msgspec.json.decode(value, type=_FileFields)
+        fields = msgspec.json.decode(value, type=_FileResult)
         has_content = fields.get("raw") is not None
         has_url = fields.get("url") is not None
         # An object stands for a file if it has a media type, and either content or a URL.
         if fields.get("media_type") and has_content != has_url:
-            return {_FILE_FIELDS[name]: field for name, field in fields.items() if field is not None}
+            return {_PART_FIELD_NAMES[name]: field for name, field in fields.items() if field is not None}
     return {"data": msgspec.Raw(value), "mediaType": "application/json"}
 
 

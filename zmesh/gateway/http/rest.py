@@ -2,6 +2,10 @@
 
 Its operations match the commands of ``zmesh`` with the same names. OpenAPI shows the names and docstrings of the
 handlers and of the response structures, so those names are part of the API.
+
+``@operation`` (``operations.py``) takes a handler's method, path, class of query parameters, and type of response. A
+dict in place of that type describes a stream of server-sent events, by their names. The *caller* is the owner of the
+request's token.
 """
 
 from __future__ import annotations
@@ -68,6 +72,8 @@ from zmesh.topics.backend import SubscribeOptions, publish_options
 Seconds = Annotated[float, Meta(gt=0)]
 # An upload fails if no data arrives for this long.
 BODY_IDLE_TIMEOUT_S: Final = 30.0
+JSON_TYPE: Final = "application/json"
+MSGPACK_TYPE: Final = "application/vnd.msgpack"
 
 
 class NoParams(QueryParams, frozen=True):
@@ -76,7 +82,7 @@ class NoParams(QueryParams, frozen=True):
 
 def json_response(value: object, status: int = 200) -> Response:
     """Respond with a value as JSON."""
-    return Response(msgspec.json.encode(value), status, media_type="application/json")
+    return Response(msgspec.json.encode(value), status, media_type=JSON_TYPE)
 
 
 def payload_response(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
@@ -93,7 +99,7 @@ def payload_response(request: Request, payload: bytes, headers: dict[str, str] |
         payload.decode()
         if payload[:1] in (b"{", b"["):
             msgspec.json.decode(payload, type=msgspec.Raw)
-            media_type = "application/json"
+            media_type = JSON_TYPE
     except UnicodeDecodeError:
         media_type = "application/octet-stream"
     except (msgspec.DecodeError, RecursionError):
@@ -267,41 +273,51 @@ async def request(request: Request, params: RequestParams) -> Response:
     timeout_s = params.timeout_s or network.config.request_timeout_s
     # Wait for a worker that is being reloaded, because the form of the response depends on what it serves.
     await node_of(network).initial_sync.wait_for_reload(to, timeout_s)
+    # MessagePack from a client must not choose the classes that a function builds (``services/payloads.py``).
     payload = for_request(network, to, payload)
 
-    # A function's stream or progress needs a streamed response. ``name`` is None if the agent is not a function.
-    name = function_at(network, to)
-    if name is not None and is_json(payload):
-        wants_events = EVENTS in request.headers.get("accept", "")
-        for info in await network.functions(name):
-            if info.stream or wants_events:
-                events = _call(request, agent, to, info, payload, params)
-                if wants_events:
-                    return await event_stream(request, events)
-                return await json_lines_stream(request, events)
+    function = function_at(network, to)
+    is_function = function is not None
 
+    # A call in JSON gets a streamed response if the client asks for events, or if the function returns a stream.
+    if function is not None and is_json(payload):
+        wants_events = EVENTS in request.headers.get("accept", "")
+        descriptions = await network.functions(function)
+        for info in descriptions:
+            if wants_events:
+                return await event_stream(request, _call_events(request, agent, to, info, payload, params))
+            if info.stream:
+                return await json_lines_stream(request, _call_events(request, agent, to, info, payload, params))
+
+    # Every other request gets a single reply.
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
-    if name is None:
+    if not is_function:
         options["encoding"] = _encoding_of(request, payload)
     with suggesting_names(caller, to, timeout_s):
         reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
 
     # A function replies in the encoding of its arguments. Any other agent declares the encoding of its reply.
     headers = {"Zmesh-Agent": str(reply.from_agent)}
-    if name is not None:
-        headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
+    if is_function:
+        headers["Content-Type"] = JSON_TYPE if is_json(payload) else MSGPACK_TYPE
     elif reply.encoding is Encoding.JSON:
-        headers["Content-Type"] = "application/json"
+        headers["Content-Type"] = JSON_TYPE
     elif reply.encoding is Encoding.PACKED:
-        # A client that has not sent MessagePack gets JSON, if the value can be converted.
-        if options["encoding"] is not Encoding.PACKED:
-            with contextlib.suppress(Mismatch):
-                return payload_response(request, json_of(reply), headers | {"Content-Type": "application/json"})
-        headers["Content-Type"] = "application/vnd.msgpack"
+        return _packed_response(request, reply, headers, request_encoding=options["encoding"])
     return payload_response(request, reply.payload, headers)
 
 
-async def _call(
+def _packed_response(
+    request: Request, reply: AgentMessage, headers: dict[str, str], *, request_encoding: Encoding
+) -> Response:
+    """Respond with a MessagePack reply. A client that has not sent MessagePack gets JSON, if the value converts."""
+    if request_encoding is not Encoding.PACKED:
+        with contextlib.suppress(Mismatch):
+            return payload_response(request, json_of(reply), headers | {"Content-Type": JSON_TYPE})
+    return payload_response(request, reply.payload, headers | {"Content-Type": MSGPACK_TYPE})
+
+
+async def _call_events(
     request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, params: RequestParams
 ) -> Events:
     """Call a function, and yield its progress and results as events. Without ``timeout_s``, an idle timeout applies."""
@@ -452,6 +468,7 @@ async def listen(request: Request, params: ListenParams) -> Response:
 
 
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
+    """Subscribe to a group for as long as the client listens, and yield its messages as events."""
     pool = gateway_of(request).burst_pool
     feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), pool, sorts_by_priority=True)
 
@@ -459,7 +476,14 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
         # With ``newest``, the handler waits until its message is sent, so that the next message is the latest one.
         return feed.buffer.add(message, waits=params.newest and message.group is not None)
 
-    options = SubscribeOptions(group, params.queue, params.newest, params.last_values, params.durable, last=params.last)
+    options = SubscribeOptions(
+        group,
+        queue=params.queue,
+        newest=params.newest,
+        last_values=params.last_values,
+        durable=params.durable,
+        last=params.last,
+    )
     # A member of a queue group takes one message at a time, and leaves the others to the rest of its group.
     concurrency = None if params.queue is None else 1
     async with feed.subscribed(options, add, {"kind": "gateway"}, concurrency):
@@ -469,10 +493,12 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
             yield "", f" {hint}"
         while True:
             entry = await feed.buffer.take()
+            # An integer is a number of messages that were dropped.
             if isinstance(entry, int):
                 yield "missed", Missed(entry)
             else:
                 yield "message", _message_fields(entry.message)
+                # The client cannot acknowledge an event, so the message counts as handled once it is sent.
                 feed.end_unconfirmed(entry)
 
 
@@ -584,20 +610,20 @@ async def value(request: Request, params: StrongParams) -> Response:
 
 def _expected_revision(request: Request, params: StrongParams) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
-    unwanted = request.headers.get("if-none-match")
-    wanted = request.headers.get("if-match")
-    if wanted is None and unwanted is None:
+    if_none_match = request.headers.get("if-none-match")
+    if_match = request.headers.get("if-match")
+    if if_match is None and if_none_match is None:
         return None
     if not params.strong:
         raise UsageError("conditional writes are only supported for strongly consistent keys: add ?strong=true")
-    if unwanted == "*":
+    if if_none_match == "*":
         return 0
-    if wanted is None:
-        raise UsageError(f"If-None-Match must be * (the key must not exist yet), not {unwanted!r:.80}")
+    if if_match is None:
+        raise UsageError(f"If-None-Match must be * (the key must not exist yet), not {if_none_match!r:.80}")
     # Proxies that compress responses add the prefix W/ to an ETag.
-    revision = wanted.strip().removeprefix("W/").strip('"')
+    revision = if_match.strip().removeprefix("W/").strip('"')
     if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
-        raise UsageError(f"If-Match must be the ETag that the key was read with, not {wanted!r:.80}")
+        raise UsageError(f"If-Match must be the ETag that the key was read with, not {if_match!r:.80}")
     return int(revision)
 
 
@@ -660,6 +686,9 @@ async def _strong_changes(store: ClientState, key: str) -> Events:
     async with contextlib.aclosing(store.watch_strong(key)) as values:
         async for found in values:
             yield "value", _value(key, "" if found is None else STRONG, found)
+
+
+# -- routes that need no token -----------------------------------------------------------------------------------------
 
 
 async def openapi(request: Request) -> Response:

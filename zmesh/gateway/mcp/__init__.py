@@ -6,7 +6,9 @@ input and output (``zmesh mcp``). That command must answer before the slow impor
 ``endpoint.py`` may import the library when it is loaded.
 
 - ``jsonrpc.py``: parses and dispatches requests, for all supported versions of MCP.
-- ``assistant.py``: the assistant's agent, its inbox, and the built-in tools.
+- ``assistant.py``: the assistant's agent, and the built-in tools.
+- ``inbox.py``: the messages that wait for the assistant.
+- ``tool_parameters.py``: the schemas of the built-in tools, and the checks of their arguments.
 - ``function_tools.py``: functions of the mesh as tools.
 - ``job_tools.py``: jobs as MCP tasks, and the tool ``job``.
 - ``endpoint.py``: the HTTP transport.

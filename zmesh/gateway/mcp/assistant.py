@@ -3,22 +3,21 @@
 Messages wait while the assistant is disconnected. If the connection breaks while it reads messages, they are delivered
 again.
 
-The assistant calls the tools through the Model Context Protocol (MCP). ``Assistant`` implements them, and
-``AssistantInbox`` holds the messages until the assistant fetches them with the tool ``read``.
+The assistant calls tools through the Model Context Protocol (MCP). There are two kinds. The *built-in tools*, such as
+``who`` and ``read``, are methods of ``Assistant``. The *function tools* are those functions of the mesh that the client
+has selected by names or patterns (``function_tools.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import itertools
 import logging
-import reprlib
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec import Raw
@@ -27,17 +26,13 @@ from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import (
     AgentMessage,
     Capability,
-    Encoding,
-    MessageType,
     NodeStatus,
     Overflow,
     destination,
-    encoded_answer,
 )
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
 from zmesh.frontend.authorization import AuthorizedRequest, ClientRights, Frontend
-from zmesh.frontend.events import BufferedMessage, EventBuffer, message_numbers
 from zmesh.frontend.json_input import for_json
 from zmesh.frontend.state import ClientState
 from zmesh.gateway.mcp.function_tools import (
@@ -50,9 +45,11 @@ from zmesh.gateway.mcp.function_tools import (
     structured,
     summary_of,
 )
+from zmesh.gateway.mcp.inbox import AssistantInbox, described_message, message_content
 from zmesh.gateway.mcp.job_tools import AssistantJobs
-from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
-from zmesh.gateway.raw_json import EMPTY_OBJECT, decoded, is_null, is_object, is_string, members_of, validated
+from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, RpcError, ToolRequest, ToolResult, as_text
+from zmesh.gateway.mcp.tool_parameters import MAX_WAIT_S, ToolMethod, checked_arguments, tool_description
+from zmesh.gateway.raw_json import EMPTY_OBJECT
 from zmesh.gateway.services.functions import (
     capability_destination,
     describe_agent,
@@ -64,7 +61,7 @@ from zmesh.gateway.services.functions import (
     suggestions,
 )
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
-from zmesh.gateway.services.values import encoding_of, value_fields
+from zmesh.gateway.services.values import encoding_of
 from zmesh.topics.backend import SubscribeOptions
 
 if TYPE_CHECKING:  # The tools are described before the library is loaded.
@@ -72,217 +69,29 @@ if TYPE_CHECKING:  # The tools are described before the library is loaded.
 
 # An assistant's agent id lies in this range. It is derived from the assistant's name, so that it stays the same.
 FIRST_ID = 1_000_000_000
-IDS = 1_000_000_000
-MAX_WAIT_S: Final = 600.0
-MAX_MESSAGES: Final = 20  # One call of the tool ``read`` returns at most this many new messages.
-# If several ``read`` calls in a row are answered late, at most this many of their messages are repeated.
-MAX_REPEATED: Final = 200
+ID_COUNT = 1_000_000_000
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
+# A list in a result is cut to this many items.
 MAX_LISTED: Final = 200
-MAX_HELD: Final = 1000  # Beyond this many unread direct messages, further ones are refused. Durable ones are exempt.
-# The size of those messages is limited too, because they hold flow control credit that the node's other agents need.
-MAX_HELD_BYTES: Final = 256 * 1024
-# Every MCP client waits at least this long for a tool. A later answer counts as late: the client may have given up.
-CLIENT_TIMEOUT_S: Final = 1.0
 REPEATED: Final = (
     "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
     "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"
 )
 
-_call: ContextVar[ToolRequest] = ContextVar("call")  # This holds the request of the running tool.
+_current_call: ContextVar[ToolRequest] = ContextVar("call")  # This holds the request of the running tool.
 
 
-class InboxFull(HandledElsewhere):
-    """The assistant has too many messages that it has not read."""
-
-
-def _content_of(message: AgentMessage) -> dict[str, object]:
-    """A packed message as its value, and any other as text."""
-    if message.encoding is Encoding.PACKED:
-        return value_fields(message)
-    return {"text": message.payload.decode(errors="backslashreplace")}
-
-
-def _wants_answer(entry: BufferedMessage) -> bool:
-    return entry.outcome is not None and entry.message.message_type is MessageType.QUERY
-
-
-def _described_message(entry: BufferedMessage) -> dict[str, object]:
-    """The message as shown to the assistant."""
-    message = entry.message
-    shown = {"message": entry.number, "from": f"{message.from_agent} on {message.sender_node}", **_content_of(message)}
-    if message.group is not None:
-        shown["group"] = message.group
-    if _wants_answer(entry):
-        left_s = message.remaining_s
-        shown["answer_within_s"] = None if left_s is None else round(left_s)
-    return shown
-
-
-class AssistantInbox:
-    """The messages for the assistant, which fetches them by polling with the tool ``read``.
-
-    A message is handled when the assistant asks for the next ones, and a request when it is answered. An unhandled
-    durable message is delivered again at the next start.
-
-    Only the latest ``read`` gets messages. A client may time out without cancelling its call: if an answer was late,
-    the next ``read`` repeats its messages. No sender waits for an assistant, which may be closed for weeks.
-    """
-
-    def __init__(self) -> None:
-        numbers = message_numbers()
-        self._first_number = next(numbers) + 1
-        self.buffer = EventBuffer(Overflow.DROP_OLDEST, numbers)
-        self._entries = self.buffer.entries
-        # This counts all messages so far. They have consecutive numbers.
-        self._count = 0
-        # Each ``read`` installs an event of its own here, and its request. An earlier ``read`` notices by that event
-        # that it has been superseded.
-        self._wakeup = asyncio.Event()
-        self._reader: Message | None = None
-        # The messages that the latest ``read`` has returned, and whether its answer may not have arrived.
-        self._last_batch: list[BufferedMessage] = []
-        self._may_have_lost_batch = False
-
-    def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
-        """Handle a message to the assistant's agent. Raises ``InboxFull``."""
-        if message.to_agent is not None and not message.is_durable:
-            direct = (entry.message for entry in self._entries.values() if entry.outcome is not None)
-            held = [len(waiting.payload) for waiting in direct if not waiting.is_durable]
-            # An empty inbox accepts a message of any size.
-            if held and (len(held) >= MAX_HELD or sum(held) + len(message.payload) > MAX_HELD_BYTES):
-                raise InboxFull(
-                    f"this assistant has reached its limit of {len(held)} unread messages: send later, or send a "
-                    "durable message"
-                )
-        self._count += 1
-        self._wakeup.set()
-        return self.buffer.add(message)
-
-    def retain(self, may_receive: Callable[[str | None], bool]) -> None:
-        """Drop the messages of groups that the assistant may not hear any more."""
-        for entry in [entry for entry in self._entries.values() if not may_receive(entry.message.group)]:
-            self.buffer.end(entry, error=GroupPaused(entry.message.group))
-        self._last_batch = [entry for entry in self._last_batch if may_receive(entry.message.group)]
-
-    async def read(
-        self, call: ToolRequest, wait_s: float, seen: int | None
-    ) -> tuple[list[BufferedMessage], list[BufferedMessage]]:
-        """Return the unread messages, and the repeated ones. If there are none, wait for one, or for a later ``read``.
-
-        ``seen`` is the last number that the assistant has received; None means all that were returned to it.
-        """
-        repeated = self._last_batch if self._may_have_lost_batch and seen is None else []
-        # Acknowledge the messages that the assistant has received, and mark those after ``seen`` as unread again.
-        for entry in list(self._entries.values()):
-            if seen is not None and entry.number > seen:
-                entry.is_read = False
-            elif entry.is_read and not _wants_answer(entry):
-                self.buffer.end(entry)
-
-        # Supersede an earlier ``read`` that is still waiting. It wakes up, and returns nothing.
-        self._wakeup.set()
-        wakeup = asyncio.Event()
-        self._wakeup = wakeup
-        self._reader = call.message
-        self._last_batch = repeated
-
-        # Repeated messages must be returned quickly, or this answer would count as late too.
-        timeout_s = min(wait_s, CLIENT_TIMEOUT_S / 2) if repeated else wait_s
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while wakeup is self._wakeup and not self._unread():
-                    await wakeup.wait()
-                    wakeup.clear()
-        is_superseded = wakeup is not self._wakeup
-        if is_superseded:
-            return [], []
-
-        new = self._unread()[:MAX_MESSAGES]
-        for entry in new:
-            entry.is_read = True
-        repeated = self._last_batch  # This lacks the messages that ``retain`` has dropped meanwhile.
-        self._last_batch = [*repeated[-MAX_REPEATED:], *new]
-        self._may_have_lost_batch = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
-        return new, repeated
-
-    def _unread(self) -> list[BufferedMessage]:
-        return [entry for entry in self._entries.values() if not entry.is_read]
-
-    def redeliver(self, request: Message) -> None:
-        """Return the messages of this request again, if it was the latest ``read``: its answer has not arrived."""
-        if request is self._reader:
-            # Messages that are still in the buffer become unread. The others stay in the batch, to be repeated.
-            for entry in self._last_batch:
-                entry.is_read = entry.number not in self._entries
-            self._last_batch = [entry for entry in self._last_batch if entry.is_read]
-            self._may_have_lost_batch = True
-
-    def answer(self, number: int, text: str) -> None:
-        """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
-        if not self._first_number <= number < self._first_number + self._count:
-            raise UsageError(
-                f"there is no message {number}: the number is wrong, or is from before a restart, which cancels all "
-                "requests. Call 'read' to get the pending messages"
-            )
-        entry = self._entries.get(number)
-        if entry is None or not _wants_answer(entry):
-            raise UsageError(
-                f"message {number} is not waiting for an answer: it was already answered, or has timed out"
-            )
-        if not entry.is_read:
-            raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
-        self.buffer.end(entry, encoded_answer(text.encode(), encoding_of(text.encode())))
-        if entry in self._last_batch:  # The assistant has therefore received the last messages.
-            self._may_have_lost_batch = False
-
-    @property
-    def unread(self) -> int:
-        return len(self._unread())
-
-
-# -- the tools ---------------------------------------------------------------------------------------------------------
-
-ToolMethod = Callable[..., Awaitable[object]]
 # This maps the name of each built-in tool to its description and its method.
 TOOLS: Final[dict[str, tuple[str, ToolMethod]]] = {}
-_FROM_0: Final = msgspec.Meta(ge=0)
-# This maps an annotation to its schema for 'tools/list', its type for validation, and its name in error messages.
-_KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
-    "str": ({"type": "string"}, str, "a string"),
-    "str | None": ({"type": "string"}, str, "a string"),
-    "bool": ({"type": "boolean"}, bool, "true or false"),
-    "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a non-negative number"),
-    "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a non-negative integer"),
-    "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a non-negative integer"),
-    "Raw | None": ({"type": "object", "additionalProperties": True}, Raw, "an object"),
-    "str | Raw | None": ({"type": "string"}, str, "a string"),
-}
-_PARAMETER_DESCRIPTIONS: Final = {
-    "to": "an agent's id or capability, as 'who' lists them",
-    "text": "the message text",
-    "name": "the name of a function",
-    "arguments": "the function's arguments by name, as 'describe' shows them",
-    "timeout_s": f"how long to wait for the answer, in seconds; {MAX_WAIT_S:g} at most",
-    "wait_s": f"how long to wait if there is nothing yet, in seconds; {MAX_WAIT_S:g} at most",
-    "seen": (
-        "the number of the last message that you received, or 0; later messages are returned again, in case they were "
-        "lost"
-    ),
-    "message": "the number of the message, as 'read' returned it",
-    "job": "the id of a job; without it, your newest jobs are listed",
-    "answer": "the answer to the job's question: a string, or JSON that matches the question's schema",
-    "question_id": "the id of the question that you are answering, so that the answer cannot go to a later question",
-    "cancel": "true cancels the job",
-    "group": "the name of a group (topic), such as team.backend",
-    "key": "the key",
-    "prefix": "only keys with this prefix",
-}
 
 
 def tool(run: ToolMethod) -> ToolMethod:
-    """Register a method of ``Assistant`` as a tool. The assistant sees its docstring and its parameters."""
+    """Register a method of ``Assistant`` as a tool. The assistant sees its docstring and its parameters.
+
+    The method normally returns a value, which the assistant gets as ``{"result": value}``. To choose the fields of that
+    object itself, it returns ``_ToolFields``. To choose the whole MCP result, it returns a ``ToolResult``.
+    """
     TOOLS[run.__name__] = " ".join((run.__doc__ or "").split()), run
     return run
 
@@ -303,7 +112,7 @@ class Assistant:
     def __init__(self, name: str, *, has_builtin_tools: bool = True) -> None:
         """Other agents find the assistant by the capability ``name``. Without built-in tools, it takes no messages."""
         self.has_builtin_tools = has_builtin_tools
-        self._tools = list(TOOLS) if has_builtin_tools else ["job"]
+        self._builtin_names = list(TOOLS) if has_builtin_tools else ["job"]
         self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
@@ -313,29 +122,35 @@ class Assistant:
         self._unmatched_patterns: set[str] = set()
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
         # ``register`` resolves this future, and ``fail`` gives it an error, which ``result()`` raises in each tool.
+        # Either can follow the other. A future has only one outcome, so the later one replaces the future.
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
+    # -- listing the tools ---------------------------------------------------------------------------------------------
+
     async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
-        """The tools, in the format of ``tools/list``. Functions that are tools replace ``describe`` and ``call``."""
-        own = [
-            _tool_description(name, *TOOLS[name]) for name in TOOLS if not functions or name not in ("describe", "call")
-        ]
+        """List the tools in the format of ``tools/list``. ``functions`` selects the function tools."""
         if not functions:
-            return own
+            return [tool_description(name, *TOOLS[name]) for name in TOOLS]
+
         await self.wait_until_registered()
         # If joining has failed, the built-in tools are still listed, and each of them reports the error when called.
         found = {} if self._agent.exception() else await self._function_tools(functions)
-        if not self.has_builtin_tools:
+        if self.has_builtin_tools:
+            # The function tools replace these two.
+            builtin_names = [name for name in TOOLS if name not in ("describe", "call")]
+        else:
             # Raise a failure to join here, because there is no tool that could report it.
             self._agent.result()
-            own = [_tool_description("job", *TOOLS["job"])] if any(info.durable for info in found.values()) else []
-        return [*itertools.starmap(described_tool, found.items()), *own]
+            starts_jobs = any(info.durable for info in found.values())
+            builtin_names = ["job"] if starts_jobs else []
+        builtin_tools = [tool_description(name, *TOOLS[name]) for name in builtin_names]
+        return [*itertools.starmap(described_tool, found.items()), *builtin_tools]
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
         self._rights.check_valid()
         available = await functions_for(self._rights)
         self._report_unmatched(functions, [info.name for info in available])
-        found = as_tools(available, functions, self._tools)
+        found = as_tools(available, functions, self._builtin_names)
         self._renamed = {name: info.name for name, info in found.items() if name != info.name}
         return found
 
@@ -356,6 +171,8 @@ class Assistant:
                     suggestions(self._rights, pattern, names),
                 )
 
+    # -- running a tool ------------------------------------------------------------------------------------------------
+
     async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
         """Look up the function that a call names. If it is not found directly, fetch all functions that are tools."""
         from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
@@ -364,48 +181,56 @@ class Assistant:
         await node_of(self._rights.network).initial_sync.wait_for_reload(Capability(name))
         if name and self._rights.may("ask", name) and function_at(self._rights.network, Capability(name)):
             with contextlib.suppress(UnknownFunction):
-                found = as_tools([await function_named(self._rights, name)], call.functions, self._tools)
+                found = as_tools([await function_named(self._rights, name)], call.functions, self._builtin_names)
                 if call.name in found:
                     return found
         return await self._function_tools(call.functions)
 
     async def run(self, call: ToolRequest) -> ToolResult:
         """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
-        if call.name not in self._tools:
+        if call.name not in self._builtin_names:
             return await self._run_function(call)
         _, run = TOOLS[call.name]
-        arguments = _checked_arguments(call.name, run, call.arguments)
+        arguments = checked_arguments(call.name, run, call.arguments)
         async with self._authorized(call):
             result = await run(self, **arguments)
         if isinstance(result, ToolResult):
             return self._with_notices(result)
-        shown: dict[str, object] = result.fields if isinstance(result, _ToolFields) else {"result": result}
-        if isinstance(result, list) and len(result) > MAX_LISTED:
+
+        shown: dict[str, object]
+        if isinstance(result, _ToolFields):
+            shown = result.fields
+        elif isinstance(result, list) and len(result) > MAX_LISTED:
             shown = {"result": result[:MAX_LISTED], "not_listed": len(result) - MAX_LISTED}
+        else:
+            shown = {"result": result}
         shown |= self._notices()
         if run is Assistant.who and self._rights.network.is_alone:
             shown["note"] = ALONE
         return ToolResult([as_text(shown)])
 
     async def _run_function(self, call: ToolRequest) -> ToolResult:
-        found: dict[str, FunctionInfo] = {}
-        if call.functions:
-            async with self._authorized(call):
-                found = await self._tools_for(call)
-                info = found.get(call.name)
-                if info is not None:
-                    self._rights.check("ask", info.name)
-                    if info.durable:
-                        return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
-                    result = await result_of(self._rights, self._agent.result(), info, call.arguments, call, MAX_WAIT_S)
-                    content = structured(info, result)
-                    return self._with_notices(ToolResult([as_text(content)], content))
+        """Run a function tool: call the function or, if it is durable, start a job."""
+        if not call.functions:
+            raise self._unknown_tool(call.name, {})
+        async with self._authorized(call):
+            found = await self._tools_for(call)
+            info = found.get(call.name)
+            if info is not None:
+                self._rights.check("ask", info.name)
+                if info.durable:
+                    return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
+                result = await result_of(self._rights, self._agent.result(), info, call.arguments, call, MAX_WAIT_S)
+                content = structured(info, result)
+                return self._with_notices(ToolResult([as_text(content)], content))
+        raise self._unknown_tool(call.name, found)
 
-        names = list(found)[:MAX_LISTED]
-        if self.has_builtin_tools or any(info.durable for info in found.values()):
-            names += self._tools
+    def _unknown_tool(self, name: str, function_tools: dict[str, FunctionInfo]) -> RpcError:
+        names = list(function_tools)[:MAX_LISTED]
+        if self.has_builtin_tools or any(info.durable for info in function_tools.values()):
+            names += self._builtin_names
         known = ", ".join(names) or "none"
-        raise RpcError(INVALID_PARAMS, f"unknown tool {call.name!r:.80}; available: {known}")
+        return RpcError(INVALID_PARAMS, f"unknown tool {name!r:.80}; available: {known}")
 
     def _with_notices(self, result: ToolResult) -> ToolResult:
         """Append zmesh's own notices as a second text, so that the first has only the function's result."""
@@ -424,7 +249,7 @@ class Assistant:
             call.progress(0.0, "joining the mesh")
         await self.wait_until_registered()
         self._agent.result()
-        _call.set(call)
+        _current_call.set(call)
         with AuthorizedRequest(self._rights), self._rights.network.continue_trace(call.trace_headers):
             self._rights.check_valid()
             yield
@@ -443,13 +268,15 @@ class Assistant:
         else:
             self._rights.network.report_incident(incident.kind, incident.reason, incident.source)
 
+    # -- the assistant's agent -----------------------------------------------------------------------------------------
+
     async def register(self, network: AgentNetwork, rights: ClientRights | None = None) -> Agent:
         """Register the assistant's agent. Its id is derived from the names of the node and the assistant.
 
         ``rights`` are those of the token that the assistant has sent to a gateway. Without them, it has its own node.
         """
         rights = rights or ClientRights(network, Frontend.MCP)
-        agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
+        agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % ID_COUNT
         capabilities = [self._name] if self.has_builtin_tools and rights.may(OFFER, self._name) else []
         metadata = {"kind": "assistant"}
         if rights.name:
@@ -543,6 +370,8 @@ class Assistant:
         self._rights.check("ask", to)
         return capability_destination(self._rights.network, to)
 
+    # -- the built-in tools, whose docstrings the model reads ----------------------------------------------------------
+
     @tool
     async def who(self) -> object:
         """List the agents of the mesh, what they can do, and where they are."""
@@ -576,8 +405,8 @@ class Assistant:
         limit_s = min(timeout_s, MAX_WAIT_S)
         given = arguments or EMPTY_OBJECT
         if info.durable:
-            return await AssistantJobs(self._rights).start(info, given, _call.get())
-        result = await result_of(self._rights, self._agent.result(), info, given, _call.get(), limit_s)
+            return await AssistantJobs(self._rights).start(info, given, _current_call.get())
+        result = await result_of(self._rights, self._agent.result(), info, given, _current_call.get(), limit_s)
         return _ToolFields({"result": result})
 
     @tool
@@ -604,7 +433,7 @@ class Assistant:
         """Ask an agent, and wait for its answer."""
         _, own = self._network_and_agent
         found = self._destination(to)
-        on_progress = progress_to(_call.get(), itertools.count(1))
+        on_progress = progress_to(_current_call.get(), itertools.count(1))
         with suggesting_names(self._rights, found):
             answer = await own.request(
                 found,
@@ -613,7 +442,7 @@ class Assistant:
                 timeout_s=min(timeout_s, MAX_WAIT_S),
                 on_progress=on_progress,
             )
-        content = _content_of(answer)
+        content = message_content(answer)
         return content.get("text", content.get("value", content))
 
     @tool
@@ -637,17 +466,22 @@ class Assistant:
         receiver = network.registry.agent(destination)
         if receiver is not None and receiver.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
             return queued
+        return self._offline_notice(destination, receipt.message_id, is_known=receiver is not None)
+
+    def _offline_notice(self, agent_id: int, message_id: str, *, is_known: bool) -> str:
+        """Explain that a message waits for its receiver. If that agent is not even known, its id may be wrong."""
+        node_id = self._rights.network.node_id
         sender = "the gateway's node" if self._rights.name else "your own 'zmesh mcp'"
         waits = (
-            f"stored as {receipt.message_id} for the agent {destination}, which is offline. It waits on "
-            f"{network.node_id}, and is delivered only when that agent and {sender} are running at the same time"
+            f"stored as {message_id} for the agent {agent_id}, which is offline. It waits on "
+            f"{node_id}, and is delivered only when that agent and {sender} are running at the same time"
         )
-        if receiver is not None:
+        if is_known:
             return waits
         return (
-            f"no agent with the id {destination} is currently known: it is offline, or the id is wrong ('who' lists "
+            f"no agent with the id {agent_id} is currently known: it is offline, or the id is wrong ('who' lists "
             f"the ids). The message is {waits}. If the id is wrong, tell your user that 'zmesh dead-letters purge "
-            f"--waiting --node {network.node_id} --to {destination}' deletes it while that node is stopped"
+            f"--waiting --node {node_id} --to {agent_id}' deletes it while that node is stopped"
         )
 
     @tool
@@ -655,10 +489,10 @@ class Assistant:
         """Read your new messages. If one has 'answer_within_s', its sender waits for you to call 'answer'. Read again
         until there are none: the next message of another assistant comes only after you have read its last one.
         """
-        new, repeated = await self.inbox.read(_call.get(), min(wait_s, MAX_WAIT_S), seen)
-        fields: dict[str, object] = {"result": list(map(_described_message, new))}
+        new, repeated = await self.inbox.read(_current_call.get(), min(wait_s, MAX_WAIT_S), seen)
+        fields: dict[str, object] = {"result": list(map(described_message, new))}
         if repeated:
-            fields |= {"repeated": list(map(_described_message, repeated)), "note": REPEATED}
+            fields |= {"repeated": list(map(described_message, repeated)), "note": REPEATED}
         missed = self.inbox.buffer.take_missed() if new else 0
         if missed:
             fields["missed_messages"] = missed
@@ -702,64 +536,3 @@ class Assistant:
 
 def _readable(value: object) -> object:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else for_json(value)
-
-
-def _parameters(run: ToolMethod) -> dict[str, inspect.Parameter]:
-    return {name: each for name, each in inspect.signature(run).parameters.items() if name != "self"}
-
-
-def _tool_description(name: str, text: str, run: ToolMethod) -> dict[str, object]:
-    parameters = _parameters(run)
-    properties = {}
-    for parameter in parameters.values():
-        type_schema, _, _ = _KINDS[parameter.annotation]
-        described = type_schema | {"description": _PARAMETER_DESCRIPTIONS[parameter.name]}
-        if parameter.default not in (parameter.empty, None):
-            described["default"] = parameter.default
-        properties[parameter.name] = described
-    required = [each.name for each in parameters.values() if each.default is each.empty]
-    schema = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
-    return {"name": name, "description": text, "inputSchema": schema}
-
-
-def _checked_arguments(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
-    """Validate and convert a tool's arguments. Raises ``UsageError`` for missing and unknown ones.
-
-    Assistants also write numbers as strings, ids as numbers, objects as JSON in a string, and null for omitted
-    arguments. This is accepted.
-    """
-    parameters = _parameters(run)
-    try:
-        members = members_of(given, parameters)
-    except msgspec.DecodeError as error:
-        raise UsageError(f"{name}: {error!s:.200}; it takes {', '.join(parameters) or 'no arguments'}") from None
-    arguments = {key: value for key, value in members.items() if not is_null(value) or key not in parameters}
-    missing = [each.name for each in parameters.values() if each.default is each.empty and each.name not in arguments]
-    unknown = [key for key in arguments if key not in parameters]
-    if missing or unknown:
-        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r:.80}" for each in unknown[:MAX_LISTED]]
-        raise UsageError(f"{name} {' and '.join(wrong)}; it takes {', '.join(parameters) or 'no arguments'}")
-    return {key: _converted(name, parameters[key], value) for key, value in arguments.items()}
-
-
-def _converted(name: str, parameter: inspect.Parameter, raw: Raw) -> object:
-    """Convert one argument to its parameter's type. A value that is meant for a function or a job stays encoded."""
-    _, kind, wanted = _KINDS[parameter.annotation]
-    if parameter.name == "answer" and not is_string(raw):
-        return raw
-    if parameter.name == "arguments" and is_object(raw):
-        return raw
-    try:
-        value = decoded(raw)
-        if parameter.name == "arguments" and isinstance(value, str):
-            raw = validated(value)
-    except msgspec.DecodeError as error:
-        raise UsageError(f"{parameter.name!r} of {name} must be {wanted}: {error}") from None
-    if parameter.name in ("to", "job", "question_id") and isinstance(value, int):
-        return str(value)
-    with contextlib.suppress(msgspec.DecodeError, RecursionError):
-        if parameter.name != "arguments":
-            return msgspec.convert(value, kind, strict=False)
-        if is_object(raw):
-            return raw
-    raise UsageError(f"{parameter.name!r} of {name} must be {wanted}, not {reprlib.repr(value)}")

@@ -1,7 +1,8 @@
 """Lets gateway clients start and manage jobs. All of the gateway's protocols use this module.
 
 To work with a function's jobs, a client needs the right to call that function (``ask``). A client sees only the jobs
-that were started with its own token.
+that were started with its own token. That token is the job's *owner*. A local user of the command line has no token,
+and is the owner "".
 
 An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs, but still needs
 ``ask`` to change a job or read its data. Only an operator can raise a job's priority above normal, or exceed the
@@ -75,6 +76,8 @@ class ClientJobs:
         self.owner = rights.owner
         self._own_only = own_only
 
+    # -- starting a job ------------------------------------------------------------------------------------------------
+
     async def spawn(
         self,
         function: str,
@@ -99,7 +102,7 @@ class ClientJobs:
             job = await self.rights.network.jobs.spawn(
                 function,
                 arguments or b"{}",
-                job_id=job_id and self._own_id(job_id),
+                job_id=self._prefixed_id(job_id) if job_id else job_id,
                 owner=self.owner,
                 tags=tags,
                 **options,
@@ -133,6 +136,8 @@ class ClientJobs:
             error.args = (f"{excess}, and {error}. Lower or omit the option, or use a token that may 'administer'",)
             raise
 
+    # -- finding and changing jobs -------------------------------------------------------------------------------------
+
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
         """Find a job by its id. For the client's own jobs, the id's "owner:" prefix is optional.
 
@@ -140,7 +145,7 @@ class ClientJobs:
         """
         if function is not None and not self._is_operator():
             self.rights.check(ASK, function)
-        own_id = self._own_id(job_id)
+        own_id = self._prefixed_id(job_id)
         ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
         # zmesh stores the ids that it generates without an "owner:" prefix. If ``job_id`` looks generated, trying it
         # unprefixed first usually saves a lookup.
@@ -161,6 +166,7 @@ class ClientJobs:
         return match
 
     async def _look_up(self, job_id: str, function: str | None) -> ClientJob | None:
+        """Find the job with exactly this id, without checking that the client may see it."""
         jobs = self.rights.network.jobs
         try:
             job = await jobs.find(job_id) if function is None else jobs.get(function, job_id)
@@ -175,7 +181,7 @@ class ClientJobs:
         except UsageError:
             # The error can list every function that has a job with this id, which could reveal other clients' jobs. So
             # only an operator or the id's owner gets the error. Everyone else gets "not found".
-            if self._is_operator() or self._is_own_id(job_id):
+            if self._is_operator() or self._has_own_prefix(job_id):
                 raise
         return None
 
@@ -202,6 +208,7 @@ class ClientJobs:
         while len(found) < limit:
             page = await read_page(owner=self.owner, before=before)
             found += page
+            # Filter the earlier pages again too, because the rights may have changed during the read.
             found = [status for status in found if self.rights.may(ASK, status.function)]
             if len(page) < limit:
                 break
@@ -223,6 +230,7 @@ class ClientJobs:
     ) -> dict[str, int]:
         """Retry or cancel all matching jobs that the caller may change. Returns the number of jobs per function."""
         jobs = self.rights.network.jobs
+        # None selects the jobs of all owners.
         owner = None if self._is_operator() else self.owner
         if owner is None:
             self.rights.check(*OPERATE)
@@ -241,21 +249,29 @@ class ClientJobs:
             counts[name] = await change(name, dry_run=dry_run)
         return {name: count for name, count in counts.items() if count}
 
-    def check(self, status: JobStatus, *, is_use: bool = False) -> None:
-        """Check that the client is allowed to see the job's status, and raise an error if not.
+    # -- rights and owners ---------------------------------------------------------------------------------------------
 
-        If ``is_use`` is true, also check that the client is allowed to change the job and read its data.
+    def check(self, status: JobStatus, *, full_access: bool = False) -> None:
+        """Raise an error unless the client may see the job's status.
+
+        With ``full_access``, the client must also be allowed to change the job and to read its data. It needs:
+
+                              status                        full access
+            its own job       ask, or else administer       ask
+            another's job     administer                    ask and administer
         """
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
-        # The access relies on these rights:
-        # - for the client's own job, ``ask``. An operator without it may still see the status, by ``administer``;
-        # - for another owner's job, ``administer``, and also ``ask`` to use the job.
-        needs_ask = is_use or not self._is_operator() or (is_own and self.rights.may(ASK, status.function))
-        if needs_ask:
+        if full_access or not self._is_operator():
+            relies_on_ask = True
+        else:
+            relies_on_ask = is_own and self.rights.may(ASK, status.function)
+        relies_on_administer = not is_own or not relies_on_ask
+
+        if relies_on_ask:
             self.rights.check(ASK, status.function)
-        if not (needs_ask and is_own):
+        if relies_on_administer:
             self.rights.check(*OPERATE)
         self.rights.check_valid()
 
@@ -268,24 +284,27 @@ class ClientJobs:
     def _is_visible(self, status: JobStatus) -> bool:
         return status.owner == self.owner or self._is_operator()
 
-    def _is_own_id(self, job_id: str) -> bool:
+    def _has_own_prefix(self, job_id: str) -> bool:
         # The prefix is unambiguous, because an owner's name never contains a colon.
         return not self.owner or job_id.startswith(f"{self.owner}:")
 
-    def _own_id(self, job_id: str) -> str:
-        return job_id if self._is_own_id(job_id) else f"{self.owner}:{job_id}"
+    def _prefixed_id(self, job_id: str) -> str:
+        return job_id if self._has_own_prefix(job_id) else f"{self.owner}:{job_id}"
 
     def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
         """Return the error for a job that does not exist, or that belongs to somebody else."""
         of = "" if function is None else f" of {function!r:.200}"
-        who = (
-            "there is no job" if self._is_operator() or not self.owner else f"the token {self.rights.name!r} has no job"
-        )
+        sees_all_jobs = self._is_operator() or not self.owner
+        who = "there is no job" if sees_all_jobs else f"the token {self.rights.name!r} has no job"
         return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; finished jobs are only kept for a limited time")
 
 
 class ClientJob:
-    """A gateway client's handle to one job. Every method checks the client's rights, because they can change."""
+    """A gateway client's handle to one job.
+
+    The client's rights can change at any time. So every method checks them, and one that waits for the job's result,
+    output or attempts checks them again before it returns that data.
+    """
 
     def __init__(self, jobs: ClientJobs, job: Job[object], found: JobStatus) -> None:
         self._jobs = jobs
@@ -310,9 +329,9 @@ class ClientJob:
 
     async def stream(self, after: int) -> AsyncGenerator[JobOutput]:
         """Yield the job's output, starting after position ``after``. The client must be allowed to read the result."""
-        async with contextlib.aclosing(self._checked_for_use().stream(after=after)) as items:
+        async with contextlib.aclosing(self._require_full_access().stream(after=after)) as items:
             async for item in items:
-                self._checked_for_use()
+                self._require_full_access()
                 yield item
 
     async def steps(self) -> Sequence[JobStep]:
@@ -335,8 +354,8 @@ class ClientJob:
         Tracebacks and logs can reveal the job's arguments, so the client must be allowed to read the arguments. Code
         from other functions is redacted, unless the client is allowed to call those functions.
         """
-        attempts = await self._checked_for_use().attempts()
-        self._checked_for_use()
+        attempts = await self._require_full_access().attempts()
+        self._require_full_access()
         rights = self._jobs.rights
         if rights.may(ASK, _ALL_FUNCTIONS):
             return attempts
@@ -349,12 +368,12 @@ class ClientJob:
 
     async def arguments_json(self) -> bytes | None:
         """Return the job's arguments as JSON, or None once the job is done."""
-        return await self._checked_for_use().arguments_json()
+        return await self._require_full_access().arguments_json()
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
         """Wait for the result, and return it as JSON. Raises if the job has failed or was cancelled."""
-        result = await self._checked_for_use().result_json(timeout_s)
-        self._checked_for_use()
+        result = await self._require_full_access().result_json(timeout_s)
+        self._require_full_access()
         return result
 
     async def children(self) -> Sequence[JobStatus]:
@@ -364,7 +383,7 @@ class ClientJob:
         return [child for child in children if self._jobs.may_see_function(child.function)]
 
     async def answer_json(self, data: bytes, question_id: str | None = None, *, early: bool = False) -> None:
-        await self._checked_for_use().answer_json(data, question_id=question_id, early=early)
+        await self._require_full_access().answer_json(data, question_id=question_id, early=early)
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job. Returns False if the job had already ended.
@@ -374,11 +393,12 @@ class ClientJob:
         # The children of a successful job are never cancelled, so they need no check.
         if children and self.found.state != "done":
             await self._check_descendants()
-        return await self._checked_for_use().cancel(children=children)
+        return await self._require_full_access().cancel(children=children)
 
     async def _check_descendants(self) -> None:
+        """Raise ``Refused`` unless the client may call the function of each unfinished job below this one."""
         rights = self._jobs.rights
-        parents = [self._checked_for_use()]
+        parents = [self._require_full_access()]
         seen = {(self.function, self.id)}
         while parents:
             with contextlib.suppress(UnknownJob):  # The job may have just been deleted.
@@ -390,17 +410,18 @@ class ClientJob:
                         parents.append(rights.network.jobs.get(child.function, child.id))
 
     async def retry(self) -> None:
-        await self._checked_for_use().retry()
+        await self._require_full_access().retry()
 
     async def unblock(self) -> None:
         """Resume a job that is blocked because its code no longer matches the steps that it recorded earlier.
 
         Resuming may repeat a side effect, so even the job's owner needs the ``administer`` right.
         """
-        job = self._checked_for_use()
+        job = self._require_full_access()
         self._jobs.rights.check(*OPERATE)
         await job.unblock()
 
-    def _checked_for_use(self) -> Job[object]:
-        self._jobs.check(self.found, is_use=True)
+    def _require_full_access(self) -> Job[object]:
+        """Check that the client may change the job and read its data, and return the underlying handle."""
+        self._jobs.check(self.found, full_access=True)
         return self._job

@@ -1,8 +1,12 @@
 """Adapts payloads between gateway clients and Python code in the mesh.
 
-MessagePack from a Python caller can name classes, which the receiving function then builds. A gateway client must not
-choose classes. So its MessagePack arguments get a *mark* (``wire.as_declared_only``), which makes the function use only
-the classes and fields that its signature declares, as it does for JSON. The mark applies to the reply too.
+MessagePack from a Python caller can name classes, which the receiving function then builds. Such a payload contains the
+key ``wire.CLASS_MARK``. A gateway client must not choose classes, so the gateway *restricts* its payloads: it rewrites
+the header of the outermost map or array to a special form, with the same contents. That header makes the function use
+only the classes and fields that its signature declares, as it does for JSON, both in the arguments and in the reply.
+
+Arguments can follow the prefix ``DESCRIBE``, which asks the function only to validate them. They are restricted too,
+because validating builds them.
 
 In the other direction, a client may answer a call from Python with text. ``pack_text`` converts that to MessagePack.
 """
@@ -25,35 +29,37 @@ if TYPE_CHECKING:
 
 
 def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> bytes:
-    """Return a request's payload, marked unless it is JSON or goes to an agent that is not a function.
+    """Return a request's payload, restricted unless it is JSON or goes to an agent that is not a function.
 
-    The payload for an unknown destination is marked too, because that destination may turn out to be a function.
+    The payload for an unknown destination is restricted too, because that destination may turn out to be a function.
     """
-    # The prefix ``DESCRIBE`` asks a function only to validate the arguments that follow.
     if wire.is_json(payload.lstrip(DESCRIBE)):
         return payload
     try:
         if isinstance(to, int):
             agent_id = to
         else:
+            # The first agent with the capability stands for all of them.
             agent_id, _, _ = network.registry.capable(to.name)[0]
     except UnknownAgent:
-        return _marked(payload)
+        return _restricted(payload)
     takes_bytes = network.registry.agent(agent_id) is not None and function_at(network, agent_id) is None
-    return payload if takes_bytes else _marked(payload)
+    return payload if takes_bytes else _restricted(payload)
 
 
 def for_message(payload: bytes) -> bytes:
-    """The payload of a one-way message or a job. It gets no reply, so it needs the mark only if it names a class."""
-    return _marked(payload) if wire.CLASS_MARK in payload else payload
+    """Return the payload of a one-way message or a job. Without a reply, only named classes need restricting."""
+    return _restricted(payload) if wire.CLASS_MARK in payload else payload
 
 
 def expects_packed(network: AgentNetwork, request: AgentMessage) -> bool:
-    """Whether a request is packed, and comes from Python. Another gateway client gets its replies unchanged."""
+    """Whether a request is MessagePack from Python. Another gateway client gets its replies unchanged."""
     if request.encoding is not Encoding.PACKED:
         return False
     sender = network.registry.agent(request.from_agent)
-    return sender is None or "token" not in sender.metadata
+    # The agent of a gateway client has the name of its token in its metadata.
+    is_from_gateway_client = sender is not None and "token" in sender.metadata
+    return not is_from_gateway_client
 
 
 def pack_text(text: str | None, encoding: Encoding) -> bytes:
@@ -64,19 +70,21 @@ def pack_text(text: str | None, encoding: Encoding) -> bytes:
     return msgspec.msgpack.encode(text)
 
 
-def _marked(payload: bytes) -> bytes:
-    """Mark MessagePack arguments so that only their declared classes are built. Other payloads stay unchanged."""
-    # A request for validation has a prefix. It needs the mark too, because validating builds the arguments.
+def _restricted(payload: bytes) -> bytes:
+    """Restrict a MessagePack payload to the declared classes. Other payloads stay unchanged."""
     arguments = payload.lstrip(DESCRIBE)
     try:
         msgspec.msgpack.decode(arguments, type=msgspec.Raw)
     except msgspec.DecodeError:
         return payload
     except RecursionError:
-        # Mark the payload anyway, because the worker may have a higher recursion limit, and decode it.
+        # Restrict the payload anyway, because the worker may have a higher recursion limit, and decode it.
         pass
-    prefix = payload[: len(payload) - len(arguments)]
-    if wire.CLASS_MARK in arguments and not prefix:
-        # The payload may be a topic's value, which can be a list instead of a map of arguments.
-        arguments = wire.as_declared_only_array(payload)
-    return prefix + wire.as_declared_only(arguments)
+
+    # Each of the two conversions changes only its own kind of value, so at most one of them has an effect. Arguments
+    # are a map, but the value of a topic can also be an array.
+    describe_prefix = payload[: len(payload) - len(arguments)]
+    names_classes = wire.CLASS_MARK in arguments
+    if names_classes and not describe_prefix:
+        arguments = wire.as_declared_only_array(arguments)
+    return describe_prefix + wire.as_declared_only(arguments)

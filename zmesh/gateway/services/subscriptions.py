@@ -1,7 +1,7 @@
 """The capabilities and groups of a client's agent, kept consistent with the client's rights.
 
-A right is an *act* on a *target*, such as ``("offer", "resize")``. A client is *away* while it is disconnected, but may
-still return.
+A right is an *act* on a *target*, such as ``("offer", "resize")``. ``rights.may`` returns whether the client has a
+right, and ``rights.decide`` raises ``Refused`` if it has not.
 """
 
 from __future__ import annotations
@@ -37,29 +37,33 @@ class GroupPaused(HandledElsewhere):
 class ClientSubscriptions:
     """The capabilities and groups that a WebSocket client or an assistant has requested.
 
-    The client's agent has only those that are allowed now. If one is forbidden later, the connection stays open,
-    because the others still use it. The forbidden capability or group is *paused*, and resumes by itself when it is
-    allowed again. ``reconcile`` does this at each change of the policy or the token.
+    This class remembers all that was requested, and gives the client's agent the part that is possible now. Two things
+    can take something away for a while:
+
+    - A right is lost. The capability or group that needs it is *paused*, and the others continue. ``reconcile`` pauses
+      and resumes them at each change of the policy or the token.
+    - The client is *unavailable*: it is away (disconnected, but it may return), or its token is no longer valid. Its
+      agent then offers no capabilities, and leaves the queue groups that have other members.
     """
 
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
         """``on_pause`` is called with the reason, after it was added to ``paused``."""
-        # This maps each paused act and target to the reason for the pause.
+        # This maps each paused act and target to the reason for the pause, or to "" if there is nothing to report.
         self.paused: dict[tuple[str, str], str] = {}
-        self.members: dict[str, Agent] = {}  # Each durable group has an agent of its own, as in Python.
+        self.durable_agents: dict[str, Agent] = {}  # Each durable queue group has an agent of its own.
         self._rights = rights
         self._agent = agent
         self._tasks = tasks
         self._on_pause = on_pause
+        # The client has requested these capabilities and groups.
         self._capabilities = agent.capabilities
         self._groups: dict[str, SubscribeOptions] = {}
         # The client has requested these groups, but its agent is not in them now.
-        self._left: set[str] = set()
+        self._unjoined: set[str] = set()
         # This is true once the client has joined any group with ``newest``.
         self._has_newest = False
         self._is_away = False
-        # The client is absent while it is away, or has no valid token.
-        self._is_absent = False
+        self._is_unavailable = False
         # This lock is held while the agent leaves groups, or joins them again.
         self._syncing = asyncio.Lock()
         # Calling ``close()`` stops following the changes of the client's rights.
@@ -67,6 +71,8 @@ class ClientSubscriptions:
 
     def __contains__(self, group: str) -> bool:
         return group in self._groups
+
+    # -- the client's requests -----------------------------------------------------------------------------------------
 
     def offer_when_allowed(self, capability: str) -> None:
         """Add a capability that may not be offered yet. The client has not asked for it, so no refusal is recorded."""
@@ -76,7 +82,7 @@ class ClientSubscriptions:
     def join_when_allowed(self, options: SubscribeOptions, refusal: Refused) -> None:
         """Add a group that ``join`` has just refused, as paused."""
         self._groups[options.topic] = options
-        self._left.add(options.topic)
+        self._unjoined.add(options.topic)
         self._pause(WATCH, options.topic, refusal)
 
     async def join(self, options: SubscribeOptions, handler: Handler | None = None) -> None:
@@ -92,44 +98,48 @@ class ClientSubscriptions:
             agent_id = subscriber_id(network, options)
             if agent_id is not None:
                 metadata = {"token": self._rights.name}
-                self.members[group] = await network.register_agent(agent_id, (), handler, metadata, concurrency=1)
+                self.durable_agents[group] = await network.register_agent(
+                    agent_id, (), handler, metadata, concurrency=1
+                )
         elif (before.durable or options.durable) and before != options:
             raise UsageError(f"{group!r} is already joined with other options, and one join is durable: leave it first")
 
-        had_left = group in self._left
+        was_unjoined = group in self._unjoined
         # Record the group before joining, because the agent is in the group even if the join is cancelled.
         # ``last`` is cleared, so that joining again after a pause does not repeat old messages.
         self._groups[group] = replace(options, last=0)
         if options.newest:
             self._has_newest = True
-        self._left.discard(group)
+        self._unjoined.discard(group)
         try:
+            # The lock keeps ``leave`` from closing the agent of a durable group during its join.
             async with self._syncing if options.durable else nullcontext():
                 await self._join(options)
         except NetworkError:
-            await self._undo_join(group, before, had_left=had_left)
+            await self._undo_join(group, before, was_unjoined=was_unjoined)
             raise
+        # The new options are allowed, so a pause of the earlier ones is over.
         if before is not None:
             self.paused.pop((act_to_join(before.queue), group), None)
 
-    async def _undo_join(self, group: str, before: SubscribeOptions | None, *, had_left: bool) -> None:
+    async def _undo_join(self, group: str, before: SubscribeOptions | None, *, was_unjoined: bool) -> None:
         """Restore a group's options after a failed join. ``before`` is None if the group was new."""
         if before is None:
             self._groups.pop(group, None)
-            if group in self.members:
-                await self.members.pop(group).close()
+            if group in self.durable_agents:
+                await self.durable_agents.pop(group).close()
         else:
             self._groups[group] = before
-            if had_left:
-                self._left.add(group)
+            if was_unjoined:
+                self._unjoined.add(group)
 
     async def leave(self, group: str) -> None:
         """See ``Agent.leave_group``."""
         if group in self._groups:
             self.paused.pop(self._required_right(group), None)
             del self._groups[group]
-        self._left.discard(group)
-        member = self.members.pop(group, None)
+        self._unjoined.discard(group)
+        member = self.durable_agents.pop(group, None)
         if member is None:
             await self._agent.leave_group(group)
             return
@@ -139,6 +149,8 @@ class ClientSubscriptions:
                 pass
         finally:
             await member.close()
+
+    # -- queries -------------------------------------------------------------------------------------------------------
 
     def may_receive(self, group: str | None) -> bool:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
@@ -164,6 +176,8 @@ class ClientSubscriptions:
         for act, target in self._requested():
             if (act, target) not in self.paused:
                 other.decide(act, target)
+
+    # -- pausing and resuming ------------------------------------------------------------------------------------------
 
     def set_away(self, *, is_away: bool) -> None:
         """An agent that is away is not chosen by capability, or in a queue that has other members."""
@@ -194,12 +208,15 @@ class ClientSubscriptions:
         self.paused[act, target] = reason
         self._on_pause(reason)
 
+    # -- keeping the agent in sync -------------------------------------------------------------------------------------
+
     def _update_agent(self) -> None:
+        """Update the agent's capabilities at once, and its groups in a background task."""
         if not self._rights.network.is_joined:
             return
-        self._is_absent = not self._rights.is_valid() or self._is_away
+        self._is_unavailable = not self._rights.is_valid() or self._is_away
         allowed = tuple(name for name in self._capabilities if (OFFER, name) not in self.paused)
-        offered = () if self._is_absent else allowed
+        offered = () if self._is_unavailable else allowed
         if offered != self._agent.capabilities:
             self._agent.capabilities = offered
         self._mark_denied()
@@ -207,8 +224,8 @@ class ClientSubscriptions:
             self._tasks.spawn(self._sync_groups(), "joining and leaving the groups of a client")
 
     def _is_out_of_sync(self, group: str) -> bool:
-        is_member = group not in self._left
-        return self._belongs_in(group) != is_member
+        is_member = group not in self._unjoined
+        return self._should_be_in(group) != is_member
 
     def _mark_denied(self) -> None:
         """Tell the node's operator and the callers why a capability is missing."""
@@ -220,17 +237,19 @@ class ClientSubscriptions:
         with suppress(NetworkError):  # The client's own metadata may leave no room.
             mark_denied(self._agent.metadata, capability, reason)
 
-    def _belongs_in(self, group: str) -> bool:
-        """Whether the agent should be in this group now.
-
-        The last member of a queue stays while it is absent, so that the messages wait for its return.
-        """
+    def _should_be_in(self, group: str) -> bool:
+        """Whether the agent should be in this group now."""
         queue = self._groups[group].queue
         if self._required_right(group) in self.paused:
             return False
-        if queue is None or not self._is_absent:
+        if queue is None or not self._is_unavailable:
             return True
-        return group not in self._left and len(self._rights.network.registry.members((group, queue))) <= 1
+        # An unavailable client joins no queue group. It stays in one only as the last member, so that the messages wait
+        # for its return.
+        if group in self._unjoined:
+            return False
+        members = self._rights.network.registry.members((group, queue))
+        return len(members) <= 1
 
     async def _sync_groups(self) -> None:
         async with self._syncing:
@@ -242,20 +261,20 @@ class ClientSubscriptions:
                 # Either the agent is closed, or the policy does not let its node receive the group.
                 except NetworkError as error:
                     if group in self._groups:
-                        self._left.add(group)
+                        self._unjoined.add(group)
                         if isinstance(error, Refused):
                             self._pause(*self._required_right(group), error)
 
     async def _sync_group(self, group: str) -> None:
-        if self._belongs_in(group):
-            if group in self._left:
-                self._left.remove(group)
+        if self._should_be_in(group):
+            if group in self._unjoined:
+                self._unjoined.remove(group)
                 await self._join(self._groups[group])
-        elif group not in self._left:
-            self._left.add(group)
-            await self.members.get(group, self._agent).leave_group(group)
+        elif group not in self._unjoined:
+            self._unjoined.add(group)
+            await self.durable_agents.get(group, self._agent).leave_group(group)
 
     async def _join(self, options: SubscribeOptions) -> None:
         from zmesh.frontend.topics import join_topic  # It imports the node, which ``--help`` does not need.
 
-        await join_topic(self._rights.network, self.members.get(options.topic, self._agent), options)
+        await join_topic(self._rights.network, self.durable_agents.get(options.topic, self._agent), options)

@@ -41,7 +41,10 @@ from zmesh.topics.backend import SubscribeOptions
 class WorkTable:
     """The messages and function calls that a client has yet to answer.
 
-    The gateway chooses their ids, independently of the ids of the client's own ops.
+    Each is a ``ClientWork``. A handler adds one, sends the message to the client, awaits the outcome, and removes the
+    work again. The outcome arrives as ops of the client, which the session passes to the ``take_*`` methods.
+
+    The gateway chooses the ids of the works, independently of the ids of the client's own ops.
     """
 
     def __init__(self, caller: Caller, buffer: ResumeBuffer, tasks: Tasks) -> None:
@@ -54,12 +57,12 @@ class WorkTable:
         self._functions: dict[ExternalFunction, set[int]] = {}
 
     def add(self, work: ClientWork) -> int:
-        """Register a message that the client must answer, and return its id. The caller must ``finish`` it later."""
+        """Register a message that the client must answer, and return its id. The caller must ``remove`` it later."""
         self._last_id += 1
         self._works[self._last_id] = work
         return self._last_id
 
-    def finish(self, number: int) -> None:
+    def remove(self, number: int) -> None:
         """Forget a message whose handler has ended. If the client has not answered it, cancel the client's work."""
         work = self._works.pop(number)
         # This has no effect if the client has answered, or if the handler was cancelled while it awaited the answer.
@@ -68,7 +71,7 @@ class WorkTable:
         if work.ended.cancelled():
             self._buffer.emit(op.CancelOp(number))
 
-    def end(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
+    def take_answer(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
         """Handle the client's final op for a message: its answer, its acknowledgement, or the end of its stream."""
         work = self._works.get(ended.id)
         # The work is gone if the requester has given up.
@@ -89,11 +92,12 @@ class WorkTable:
             payload = check_content(item.text, item.data)
             work.add(pack_text(item.text, Encoding.JSON) if work.packs_text and item.data is None else payload)
 
-    def fail(self, failed: op.ErrorOp) -> None:
+    def take_error(self, failed: op.ErrorOp) -> None:
         # Ids begin at 1, so an error without an id matches no work.
         self.abort(failed.id or 0, f"{failed.error}: {failed.text}" if failed.text else failed.error)
 
     def abort(self, number: int, reason: str) -> None:
+        """Make the handler that waits for this work raise ``ClientError``."""
         work = self._works.get(number)
         if work is not None:
             work.end(error=ClientError(reason))
@@ -102,7 +106,7 @@ class WorkTable:
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
 
-    def progress(self, progress: op.ProgressOp) -> None:
+    def take_progress(self, progress: op.ProgressOp) -> None:
         work = self._works.get(progress.id)
         if work is not None:
             self._tasks.spawn(self._forward_progress(work.message, progress))
@@ -146,13 +150,18 @@ class WorkTable:
             await self._buffer.wait_for_room()
             # The call may have been aborted during the wait.
             if not work.ended.done():
-                sender = str(message.from_agent), message.sender_node or self._caller.network.node_id
-                kind = "stream" if served.function.stream else "request"
                 text, data = content_of(arguments)
-                left_s = message.remaining_s
-                self._buffer.emit(
-                    op.MessageOp(number, *sender, kind, text, data, timeout_s=left_s, function=served.name)
+                call = op.MessageOp(
+                    id=number,
+                    from_agent=str(message.from_agent),
+                    node=message.sender_node or self._caller.network.node_id,
+                    kind="stream" if served.function.stream else "request",
+                    text=text,
+                    data=data,
+                    timeout_s=message.remaining_s,
+                    function=served.name,
                 )
+                self._buffer.emit(call)
             if not served.function.stream:
                 yield await work.ended or b""
                 return
@@ -161,7 +170,7 @@ class WorkTable:
                     yield item
         finally:
             calls.remove(number)
-            self.finish(number)
+            self.remove(number)
             on_end()
 
     def _abort_calls(self, calls: set[int]) -> None:
@@ -181,7 +190,11 @@ class WorkTable:
 
 
 class ClientReceiver:
-    """The client's own agent and its subscriptions. The agent's handler turns each message into an op."""
+    """The client's own agent and its subscriptions. The agent's handler turns each message into an op.
+
+    Ops go into the *buffer*, where they stay until the client acknowledges them. While the buffer is full, the handler
+    of a direct message waits, whereas a published message goes into the *backlog* (``flow_control.py``).
+    """
 
     def __init__(
         self,
@@ -220,13 +233,18 @@ class ClientReceiver:
 
     async def join(self, request: op.JoinOp) -> Reply:
         act = act_to_join(request.queue)
-        # Refuse the client first, so that no agent is registered in vain.
+        # Refuse the client first, so that no agent is registered in vain. ``decide`` raises ``Refused``.
         if not self._caller.may(act, request.group):
             self._caller.decide(act, request.group)
         await self.register_agent()
         subscriptions = cast("ClientSubscriptions", self.subscriptions)
         options = SubscribeOptions(
-            request.group, request.queue, request.newest, request.last_values, request.durable, last=request.last
+            request.group,
+            queue=request.queue,
+            newest=request.newest,
+            last_values=request.last_values,
+            durable=request.durable,
+            last=request.last,
         )
         await subscriptions.join(options, partial(self._handle_durable, request.group))
         if request.newest:
@@ -249,6 +267,8 @@ class ClientReceiver:
         if self.subscriptions is not None:
             self.subscriptions.set_away(is_away=is_away)
 
+    # -- the agent's handler -------------------------------------------------------------------------------------------
+
     def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | AsyncIterator[bytes] | None:
         """Pass a message on to the client. One without ``to_agent`` was published or broadcast, and needs no answer."""
         if message.to_agent is None:
@@ -264,33 +284,38 @@ class ClientReceiver:
     def _wants_newest(self, message: AgentMessage) -> bool:
         return self.subscriptions is not None and self.subscriptions.wants_newest(message.group)
 
+    # -- published messages --------------------------------------------------------------------------------------------
+
     def _deliver_published(self, message: AgentMessage) -> Awaitable[None] | None:
         """Queue a published message. The handler does not wait for room, so that a slow client delays no publisher.
 
         For a conflating subscription, the handler lasts until the client has the message, so that the next one is the
         latest.
         """
-        size = len(message.payload)
         is_newest = self._wants_newest(message)
-        # An urgent message may pass the backlog, unless an earlier urgent one waits there. Such a message, and the
-        # latest of a conflating subscription, may also enter a buffer that is already full.
-        may_overtake = message.priority >= MessagePriority.HIGH and not self.backlog.urgent_count
-        may_overdraw = (is_newest or may_overtake) and self._buffer.size < MAX_BUFFERED_BYTES // 2
-
         max_bytes = op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES
-        if size > max_bytes:
+        if len(message.payload) > max_bytes:
             self.backlog.miss(message.group, 1)
             return None
-        if is_newest and not may_overdraw:
-            return self._deliver_later(message)
-        must_queue = self._buffer.is_full or self.backlog.entries
-        if must_queue and not may_overdraw:
-            self.backlog.add(message)
-            return None
+        # A full buffer still has a reserve, which only conflated and urgent messages may use.
+        has_reserve = self._buffer.size < MAX_BUFFERED_BYTES // 2
 
-        line = self._encode(message, is_newest=is_newest)
-        self._buffer.add(line)
-        return self._buffer.acknowledged(line) if is_newest else None
+        if is_newest:
+            if not has_reserve:
+                return self._deliver_later(message)
+            line = self._encode(message, is_newest=True)
+            self._buffer.add(line)
+            return self._buffer.acknowledged(line)
+
+        # An urgent message may pass the backlog, unless an earlier urgent one waits there.
+        is_urgent = message.priority >= MessagePriority.HIGH
+        may_overtake = is_urgent and has_reserve and not self.backlog.urgent_count
+        is_congested = self._buffer.is_full or self.backlog.entries
+        if is_congested and not may_overtake:
+            self.backlog.add(message)
+        else:
+            self._buffer.add(self._encode(message))
+        return None
 
     async def _deliver_later(self, message: AgentMessage) -> None:
         with suppress(ClientGone):
@@ -316,22 +341,26 @@ class ClientReceiver:
         is_wanted = subscriptions.covers(group) and not subscriptions.wants_newest(group)
         return is_wanted and self._caller.may(Act.WATCH, group)
 
+    # -- messages that the client must answer --------------------------------------------------------------------------
+
     async def _deliver(self, message: AgentMessage, subscription: str = "") -> AgentMessage:
+        """Send a message to the client, and return its answer. ``subscription`` is a durable group's pattern."""
         kind = "request" if message.message_type is MessageType.QUERY else "message"
         number, work = await self._begin_work(message, kind, subscription)
         try:
             return encoded_answer(await work.ended or b"", work.encoding)
         finally:
-            self._works.finish(number)
+            self._works.remove(number)
 
     async def _items_of_client(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        """Send a request for a stream to the client, and yield the items that it sends back."""
         number, work = await self._begin_work(message, "stream")
         try:
             async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(number, count)))) as items:
                 async for item in items:
                     yield item
         finally:
-            self._works.finish(number)
+            self._works.remove(number)
 
     async def _begin_work(self, message: AgentMessage, kind: str, subscription: str = "") -> tuple[int, ClientWork]:
         """Send a message that the client must answer. Returns its id, and the work that receives the answer."""
@@ -345,19 +374,18 @@ class ClientReceiver:
         work = ClientWork(message, packs_text=expects_packed(self._caller.network, message))
         number = self._works.add(work)
         text, data = content_of(message.payload)
-        left_s = message.remaining_s
         self._buffer.emit(
             op.MessageOp(
-                number,
-                str(message.from_agent),
-                message.sender_node or self._caller.network.node_id,
-                kind,
-                text,
-                data,
-                message.group,
-                message.key,
-                left_s,
-                message.offset,
+                id=number,
+                from_agent=str(message.from_agent),
+                node=message.sender_node or self._caller.network.node_id,
+                kind=kind,
+                text=text,
+                data=data,
+                group=message.group,
+                key=message.key,
+                timeout_s=message.remaining_s,
+                offset=message.offset,
                 subscription=subscription,
                 details=agents.message_details(message) if self.wants_details else None,
                 **format_fields(self._buffer.codec, message),

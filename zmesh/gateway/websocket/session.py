@@ -95,12 +95,12 @@ class ClientSession:
             op.PingOp: self._emit_ack,
             op.CancelOp: self._open_ops.cancel,
             op.TakenOp: self._sender.taken,
-            op.AnswerOp: self.works.end,
-            op.DoneOp: self.works.end,
-            op.EndOp: self.works.end,
+            op.AnswerOp: self.works.take_answer,
+            op.DoneOp: self.works.take_answer,
+            op.EndOp: self.works.take_answer,
             op.ItemOp: self.works.take_item,
-            op.ErrorOp: self.works.fail,
-            op.ProgressOp: self.works.progress,
+            op.ErrorOp: self.works.take_error,
+            op.ProgressOp: self.works.take_progress,
         }
         self._stop_listening = caller.listen(self._rights_changed)
 
@@ -168,7 +168,7 @@ class ClientSession:
         if self.receiver.agent is None:
             self._gateway.release(self._sender.agent)
         else:
-            members = self.receiver.subscriptions.members.values() if self.receiver.subscriptions else ()
+            members = self.receiver.subscriptions.durable_agents.values() if self.receiver.subscriptions else ()
             await asyncio.gather(*(each.close() for each in (self.receiver.agent, *members)))
 
     # -- ops of the client ---------------------------------------------------------------------------------------------

@@ -88,6 +88,9 @@ RECONNECT_S: Final = 10.0  # After the frontend's start, the workers and agents 
 LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this time, to send its last messages.
 
 
+# -- the arguments of the built-in services ----------------------------------------------------------------------------
+
+
 class _Arguments(Struct, forbid_unknown_fields=True):
     """Rejects unknown fields, so that a misspelled one is not ignored."""
 
@@ -214,6 +217,9 @@ class _JobResult(_JobId):
     timeout_s: float | None = None
 
 
+# -- performing requests -----------------------------------------------------------------------------------------------
+
+
 class MajordomoOperations:
     """Performs the requests of one client, with its rights.
 
@@ -234,15 +240,17 @@ class MajordomoOperations:
         self._jobs = ClientJobs(caller)
         self._state = ClientState(caller, keeps_packed=True)
         # This agent sends for a client that has registered none. It is fetched on first use.
-        self._agent: Agent | None = None
+        self._token_agent: Agent | None = None
         self._registered: dict[int, Agent] = {}
         self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
         # ``zmesh.ack`` finds a message in these buffers by its number.
         self._buffers: list[EventBuffer] = []
-        self._numbers = message_numbers()
+        self._message_numbers = message_numbers()
         self._is_reachable = asyncio.Event()
         # Each agent and subscription runs in a timeout without a deadline. Making that timeout expire cancels it.
         self._cancel_scopes: dict[asyncio.Timeout, ZeromqAgent | ZeromqSubscription] = {}
+
+    # -- outages -------------------------------------------------------------------------------------------------------
 
     def set_reachable(self, *, is_reachable: bool) -> None:
         """Stop or resume giving work to the client's agents and subscriptions. An outage calls this repeatedly."""
@@ -271,16 +279,21 @@ class MajordomoOperations:
             del self._cancel_scopes[scope]
         await self._is_reachable.wait()
 
+    # -- dispatch ------------------------------------------------------------------------------------------------------
+
     async def perform(self, request: MajordomoRequest, send_parts: Callable[..., Awaitable[None]]) -> bytes | None:
         """Return the body of the final reply, or None if the client wants none. Raises ``NetworkError``."""
         self._caller.check_valid()
         name = request.service.decode(errors="replace")
+
+        # Only calls of functions may have a frame of options. For a built-in service, that is an error, raised below.
         if name in _SERVICES and not request.options:
             as_json = is_json(request.arguments)
-            kind, perform = _SERVICES[name]
-            given: object = decode_map(request.arguments, kind, name)
-            result = await perform(self, given, Encoding.JSON if as_json else Encoding.PACKED)
-            return write(result, as_json) if getattr(given, "reply", True) else None
+            arguments_class, method = _SERVICES[name]
+            given: object = decode_map(request.arguments, arguments_class, name)
+            result = await method(self, given, Encoding.JSON if as_json else Encoding.PACKED)
+            wants_reply = getattr(given, "reply", True)
+            return write(result, as_json) if wants_reply else None
 
         # Names with "mmi." belong to Majordomo's management interface. Names without "zmesh." are functions.
         send_part = partial(send_parts, request)
@@ -289,37 +302,23 @@ class MajordomoOperations:
         if not name.startswith("zmesh."):
             return await self._call(name, request, send_part)
 
-        if request.options:
-            raise UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
+        if request.service in SUBSCRIPTIONS and not request.options:
+            await self._serve_forever(name, request, send_part)
+        raise _service_error(name, request)
+
+    async def _serve_forever(self, name: str, request: MajordomoRequest, send_part: SendPart) -> NoReturn:
+        """Perform one of the three requests that never finish."""
+        if not request.has_parts:
+            raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
         encoding = Encoding.JSON if is_json(request.arguments) else Encoding.PACKED
-        if request.service in SUBSCRIPTIONS:
-            if not request.has_parts:
-                raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
-            # None of these three calls returns.
-            if request.service == REGISTER:
-                await self._register(decode_map(request.arguments, RegisterArguments, name), encoding, send_part)
-            elif request.service == WATCH:
-                await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
-            else:
-                await self._subscribe(request, encoding, send_part)
-        known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
-        raise UnknownFunction(f"there is no service {name!r}: use {known}")
+        if request.service == REGISTER:
+            await self._register(decode_map(request.arguments, RegisterArguments, name), encoding, send_part)
+        elif request.service == WATCH:
+            await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
+        else:
+            await self._subscribe(request, encoding, send_part)
 
-    def _own_agent(self, given: int | str | None) -> Agent | None:
-        """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
-        if given is None:
-            return next(iter(self._registered.values()), None)
-        agent = self._registered.get(agents.parse_agent_id(given))
-        if agent is None:
-            raise UnknownAgent(f"agent {given} is not registered on this connection: send zmesh.register again")
-        return agent
-
-    async def _sender(self, given: int | str | None = None) -> Agent:
-        if (own := self._own_agent(given)) is not None:
-            return own
-        if self._agent is None:
-            self._agent = await self._gateway.agent_of(self._caller)
-        return self._agent
+    # -- calls and queries ---------------------------------------------------------------------------------------------
 
     def _answer_management_query(self, service: str, function: str) -> bytes:
         """Tell the client whether it can call a function, with the status codes of rfc.zeromq.org/spec/8."""
@@ -384,20 +383,23 @@ class MajordomoOperations:
     # -- agents --------------------------------------------------------------------------------------------------------
 
     async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        """Serve ``zmesh.register``. If the agent is replaced in an outage, register it again afterwards."""
         while True:
             own = await ZeromqAgent.register(
-                self._caller, given, self._numbers, self._gateway.tasks, self._gateway.burst_pool
+                self._caller, given, self._message_numbers, self._gateway.tasks, self._gateway.burst_pool
             )
             async with self._until_replaced(own):
                 await self._serve_agent(own, encoding, send_part)
 
     async def _serve_agent(self, own: ZeromqAgent, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        """Deliver an agent's messages to the client until cancelled, and then close the agent."""
         self._registered[own.agent.agent_id] = own.agent
         self._buffers.append(own.buffer)
         try:
             await own.deliver(encoding, send_part)
         finally:
             try:
+                # Take no new work, but keep the agent for the client's last messages and acknowledgements.
                 own.withdraw()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LAST_WRITES_S):
@@ -407,6 +409,23 @@ class MajordomoOperations:
                 del self._registered[own.agent.agent_id]
                 await own.close()
 
+    def _own_agent(self, given: int | str | None) -> Agent | None:
+        """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
+        if given is None:
+            return next(iter(self._registered.values()), None)
+        agent = self._registered.get(agents.parse_agent_id(given))
+        if agent is None:
+            raise UnknownAgent(f"agent {given} is not registered on this connection: send zmesh.register again")
+        return agent
+
+    async def _sender(self, given: int | str | None = None) -> Agent:
+        """Return the agent that sends for the client: one that it has registered, or else that of its token."""
+        if (own := self._own_agent(given)) is not None:
+            return own
+        if self._token_agent is None:
+            self._token_agent = await self._gateway.agent_of(self._caller)
+        return self._token_agent
+
     async def _send(self, given: _Broadcast, encoding: Encoding) -> object:
         """Serve both ``zmesh.send`` and ``zmesh.broadcast``. A broadcast has no destination."""
         to = None
@@ -415,10 +434,14 @@ class MajordomoOperations:
             to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
             durable = given.durable
         payload, encoding = given.message_payload(encoding)
-        sender = self._own_agent(given.from_agent) or self._agent or await self._sender()
+        # Await ``_sender`` only if no agent is at hand, which saves a coroutine for each message.
+        sender = self._own_agent(given.from_agent) or self._token_agent
+        if sender is None:
+            sender = await self._sender()
         try:
             receipt = await agents.send_message(self._caller, sender, to, payload, encoding, given, durable=durable)
         except NetworkError:
+            # For a broadcast, the unused agent id 0 stands in as the destination.
             with functions.suggesting_names(self._caller, to or 0):
                 raise
         return {"message_id": receipt.message_id} if given.reply else None
@@ -444,15 +467,6 @@ class MajordomoOperations:
                 raise
         return message_fields(answer, encoding, is_raw=given.raw)
 
-    def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:
-        """Return the reply that an acknowledgement carries for ``request``, or None if it has no value."""
-        if not given.value and given.data is None:
-            return None
-        payload, encoding = given.message_payload(encoding)
-        if encoding is Encoding.JSON and expects_packed(self._network, request):
-            return encoded_answer(pack_text(payload.decode(errors="replace"), encoding), Encoding.PACKED)
-        return encoded_answer(payload, encoding)
-
     # -- topics --------------------------------------------------------------------------------------------------------
 
     async def _publish(self, given: _Publish, encoding: Encoding) -> object:
@@ -468,12 +482,13 @@ class MajordomoOperations:
         await clear_retained(self._caller, given.topic, given.key)
 
     async def _subscribe(self, request: MajordomoRequest, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        """Serve ``zmesh.subscribe``. If other members take over in an outage, subscribe again afterwards."""
         given = decode_map(request.arguments, SubscribeArguments, SUBSCRIBE.decode())
         if not given.topic:
             raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
         self._caller.check(act_to_join(given.queue), given.topic)
         while True:
-            subscription = ZeromqSubscription(self._caller, given, self._numbers, self._gateway.burst_pool)
+            subscription = ZeromqSubscription(self._caller, given, self._message_numbers, self._gateway.burst_pool)
             self._subscriptions[request] = subscription
             self._buffers.append(subscription.buffer)
             async with self._until_replaced(subscription):
@@ -487,6 +502,8 @@ class MajordomoOperations:
         """Handle a request that is identical to a running one."""
         if request in self._subscriptions:
             self._subscriptions[request].confirm()
+
+    # -- acknowledgements ----------------------------------------------------------------------------------------------
 
     async def _ack(self, given: _Ack, encoding: Encoding) -> bool:
         numbers = [given.id] if isinstance(given.id, int) else given.id
@@ -502,6 +519,15 @@ class MajordomoOperations:
                 buffer.end(entry, answer, None if given.error is None else ClientError(given.error))
                 return True
         return False
+
+    def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:
+        """Return the reply that an acknowledgement carries for ``request``, or None if it has no value."""
+        if not given.value and given.data is None:
+            return None
+        payload, encoding = given.message_payload(encoding)
+        if encoding is Encoding.JSON and expects_packed(self._network, request):
+            return encoded_answer(pack_text(payload.decode(errors="replace"), encoding), Encoding.PACKED)
+        return encoded_answer(payload, encoding)
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 
@@ -542,6 +568,7 @@ class MajordomoOperations:
         data = value_to_store(*given.payload(encoding))
         writer = self._own_agent(given.from_agent)
         agent_id = 0 if writer is None else writer.agent_id
+        # ``seen`` names the version that the client has read. Without it, the write replaces all concurrent values too.
         if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
             written = await self._state.replace(given.key, data, ttl_s=given.ttl_s, agent_id=agent_id)
         else:
@@ -550,6 +577,7 @@ class MajordomoOperations:
             )
         if given.details and self._state.may_read(given.key):
             found = await self._state.read(given.key, given.consistency, with_conflicts=True)
+            # The reply always has ``seen``, even if the key has been deleted since the write.
             return {"seen": {}} | _key_fields(found, encoding, is_raw=given.data is not None)
         return {"seen": written.seen}
 
@@ -563,6 +591,14 @@ class MajordomoOperations:
 
     async def _keys(self, given: _Prefix, _: Encoding) -> object:
         return await self._state.keys(given.prefix)
+
+
+def _service_error(name: str, request: MajordomoRequest) -> NetworkError:
+    """Return the error for a request to "zmesh.*" that no built-in service accepts."""
+    if request.options:
+        return UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
+    known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
+    return UnknownFunction(f"there is no service {name!r}: use {known}")
 
 
 def _key_fields(found: KeyState, encoding: Encoding, *, is_raw: bool, with_details: bool = True) -> dict[str, object]:

@@ -15,6 +15,14 @@ Each request passes these stages:
 2. It waits in a queue, unless a slot is free.
 3. It joins a batch, whose task performs it (``_run_batch``).
 4. Its reply waits until the socket accepts it (``_send_replies``). That frees the slot for the next request.
+
+The kind of a request decides where it waits, and what shares its batch:
+
+    request              waits for a slot in    its batch has
+    call, subscription   ``_queue``             only this request
+    acknowledgement      normally no queue      consecutive acknowledgements
+    write                ``_queue``             consecutive writes; such batches run one at a time
+    write, with lanes    ``_lane_queue``        the writes of its lane; different lanes run concurrently
 """
 
 from __future__ import annotations
@@ -108,6 +116,8 @@ class MajordomoSession:
 
         # These requests wait for a slot.
         self._queue: RequestQueue = deque()
+        # A request takes its slot when it joins a batch or, in a lane, when it becomes the first. Every request ends in
+        # ``_replies``, even a cancelled one, so only ``_send_replies`` frees slots.
         self._used_slots = 0
         self._held_bytes = 0
         # The requests that never finish are remembered, so that their repetitions are recognized.
@@ -116,8 +126,8 @@ class MajordomoSession:
         # Maps each task to the service of its batch's first request, and to the batch.
         self._batches: dict[asyncio.Task[None], tuple[bytes, RequestQueue]] = {}
         # A request joins the latest batch if that is unfinished, and the request is for one of these services.
-        self._open_batch: RequestQueue = deque()
-        self._open_batch_services: Collection[bytes] = ()
+        self._latest_batch: RequestQueue = deque()
+        self._latest_batch_services: Collection[bytes] = ()
         # Without lanes, this lock makes the batches of writes run one after another.
         self._write_lock = asyncio.Lock()
 
@@ -217,20 +227,27 @@ class MajordomoSession:
         bypasses_queue = request.service == ACK and self._used_slots < MAX_RUNNING + MAX_EXTRA_ACKS
         has_free_slot = self._used_slots < MAX_RUNNING and not self._queue
         if bypasses_queue or has_free_slot:
-            self._start(request, rejection=None)
+            self._add_to_batch(request, rejection=None)
         else:
             self._queue.append((request, None))
 
     def _enqueue_for_lane(self, request: MajordomoRequest, size_bytes: int) -> None:
+        """Add a write to its lane, or queue it if no slot is free. Raises ``Overloaded``."""
+        # No lane can be full unless the whole connection holds at least as much.
         if self._held_bytes >= MAX_HELD_BYTES:
-            lane = self._lanes.get(request.lane)
-            if lane is not None and lane.size_bytes >= MAX_HELD_BYTES:
-                raise Overloaded(f"{lane.size_bytes} bytes are queued before this write: wait for their replies", 429)
+            self._check_lane_has_room(request.lane)
         self._hold_bytes(size_bytes)
         if self._used_slots < MAX_RUNNING_WITH_LANES and not self._lane_queue:
             self._add_to_lane(request, rejection=None)
         else:
             self._lane_queue.append((request, None))
+
+    # -- memory limits -------------------------------------------------------------------------------------------------
+
+    def _check_lane_has_room(self, name: bytes) -> None:
+        lane = self._lanes.get(name)
+        if lane is not None and lane.size_bytes >= MAX_HELD_BYTES:
+            raise Overloaded(f"{lane.size_bytes} bytes are queued before this write: wait for their replies", 429)
 
     def _hold_bytes(self, size_bytes: int) -> None:
         """Count bytes against the limits of this connection and of the gateway. Raises ``Overloaded``."""
@@ -248,35 +265,37 @@ class MajordomoSession:
 
     def _start_queued(self) -> None:
         if self._lane_queue:
-            self._start_from(self._lane_queue, MAX_RUNNING_WITH_LANES, self._add_to_lane)
+            self._fill_slots_from(self._lane_queue, MAX_RUNNING_WITH_LANES, self._add_to_lane)
         if self._queue:
-            self._start_from(self._queue, MAX_RUNNING, self._start)
+            self._fill_slots_from(self._queue, MAX_RUNNING, self._add_to_batch)
 
-    def _start_from(
+    def _fill_slots_from(
         self, queue: RequestQueue, max_running: int, start: Callable[[MajordomoRequest, NetworkError | None], None]
     ) -> None:
         while queue and self._used_slots < max_running:
             request, error = queue.popleft()
+            # Drop the request if the gateway has disconnected the client, or is shutting down.
             if self._connection.was_cut or self._gateway.closing.done():
                 self._release_bytes(request.size_bytes)
                 continue
             start(request, error)
 
-    def _start(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
-        """Take a slot, and add the request to the open batch or to a new one."""
+    def _add_to_batch(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
+        """Take a slot, and add the request to the latest batch or to a new one."""
         self._used_slots += 1
         service = request.service
-        joins_open_batch = self._open_batch and service in self._open_batch_services
-        if not joins_open_batch:
-            self._open_batch = deque()
+        # An empty batch has finished, and its task takes no more requests.
+        joins_latest_batch = self._latest_batch and service in self._latest_batch_services
+        if not joins_latest_batch:
+            self._latest_batch = deque()
             if service in WRITES:
-                self._open_batch_services = WRITES
+                self._latest_batch_services = WRITES
             elif service == ACK:
-                self._open_batch_services = (ACK,)
+                self._latest_batch_services = (ACK,)
             else:
-                self._open_batch_services = ()
-            self._spawn_batch(service, self._open_batch)
-        self._open_batch.append((request, rejection))
+                self._latest_batch_services = ()
+            self._spawn_batch(service, self._latest_batch)
+        self._latest_batch.append((request, rejection))
 
     def _spawn_batch(self, service: bytes, batch: RequestQueue) -> None:
         task = self._gateway.tasks.spawn(self._run_batch(service, batch), "a ZeroMQ request")
@@ -284,6 +303,7 @@ class MajordomoSession:
         task.add_done_callback(self._on_batch_done)
 
     def _add_to_lane(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
+        """Append a write to its lane. The first write creates the lane and its task, and takes a slot."""
         lane = self._lanes.get(request.lane)
         if lane is None:
             lane = self._lanes[request.lane] = WriteLane(request.lane)
@@ -307,6 +327,7 @@ class MajordomoSession:
     # -- abandoned requests --------------------------------------------------------------------------------------------
 
     def _abandon(self, envelope: tuple[bytes, ...]) -> None:
+        """Note that the client no longer waits for the request with this envelope."""
         if not self._abandoned:
             self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
         self._abandoned.add(envelope)
@@ -329,21 +350,22 @@ class MajordomoSession:
         self._remove_abandoned(self._lane_queue)
         for task, (_, batch) in self._batches.items():
             if batch and isinstance(batch, WriteLane):
-                self._remove_abandoned_from_lane(batch)
-                first, _ = batch[0]
-                if self._may_cancel(first):
-                    batch.is_first_cancelled = True
-                    task.cancel()
+                self._cancel_abandoned_in_lane(batch, task)
             elif any(self._may_cancel(request) and request.service not in WRITES for request, _ in batch):
                 task.cancel()
 
-    def _remove_abandoned_from_lane(self, lane: WriteLane) -> None:
-        """Drop the abandoned writes that wait in a lane. The first write stays, because it is running."""
-        running = lane.popleft()
+    def _cancel_abandoned_in_lane(self, lane: WriteLane, task: asyncio.Task[None]) -> None:
+        """Drop the abandoned writes that wait in a lane, and cancel the running one if it is abandoned too."""
+        running, rejection = lane.popleft()
         removed = self._remove_abandoned(lane)
-        lane.appendleft(running)
+        lane.appendleft((running, rejection))
         self._waiting_in_lanes -= len(removed)
         lane.size_bytes -= sum(request.size_bytes for request in removed)
+
+        if self._may_cancel(running):
+            # ``_on_batch_done`` continues the lane in a new task.
+            lane.is_first_cancelled = True
+            task.cancel()
 
     def _may_cancel(self, request: MajordomoRequest) -> bool:
         return request.envelope in self._abandoned and request.service != ACK and request.service not in SUBSCRIPTIONS
@@ -405,6 +427,7 @@ class MajordomoSession:
         with AuthorizedRequest(self._caller) as authorized:
             while batch:
                 request, rejection = batch[0]
+                # The batch shares one ``AuthorizedRequest``, so forget the rights that the previous request needed.
                 authorized.checks.clear()
                 # A lane can be long enough to block the event loop, so yield once per ``MAX_RUNNING`` requests.
                 if self._waiting_in_lanes and len(batch) % MAX_RUNNING == 0:
@@ -424,7 +447,7 @@ class MajordomoSession:
                 if body is None:
                     self._complete_first(batch, frames=None)
                 else:
-                    self._complete_first(batch, request.reply(body), len(body) - request.size_bytes)
+                    self._complete_first(batch, request.reply(body), extra_bytes=len(body) - request.size_bytes)
 
     # -- sending replies -----------------------------------------------------------------------------------------------
 
@@ -489,6 +512,7 @@ class MajordomoSession:
         self._release_bytes(released_bytes)
 
     async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
+        """Send partial replies, such as the items of a stream. They wait for the socket, and not in ``_replies``."""
         self._caller.check_valid()
         for body in bodies:
             frames = request.reply(body, command=messages.PARTIAL)

@@ -138,12 +138,12 @@ async def test_the_doctor_reports_a_schedule_without_a_worker_for_a_week(mesh):
     node = await mesh.node("worker")
     agent = await node.serve(scheduled(asyncio.Queue(), "* * * * *"))
     await asyncio.sleep(1)
-    assert "unfinished jobs: 0" in (await doctor.jobs(node))[0].text
+    assert "unfinished jobs: 0" in (await doctor.check_jobs(node))[0].text
     await agent.close()
     await asyncio.sleep(1)
     clock = mesh.simulation.host("worker").clock
     clock.step_wall(7 * 24 * 3600 - 5)
-    assert (await doctor.jobs(node))[0].text == "the next scheduled run of tick cannot start"
+    assert (await doctor.check_jobs(node))[0].text == "the next scheduled run of tick cannot start"
     clock.step_wall(70)
     assert await node.jobs.schedules() == []
 

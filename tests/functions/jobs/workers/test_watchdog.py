@@ -12,6 +12,7 @@ from tests.support.meshes import simulated
 from zmesh import IncidentKind
 from zmesh.functions.jobs.workers.watchdog import QueueStallDetector
 from zmesh.tools.commands import doctor
+from zmesh.tools.commands.findings import Finding
 
 pytestmark = pytest.mark.computes
 WEEK_MS = 7 * 24 * 3600 * 1000
@@ -44,8 +45,8 @@ async def test_a_hung_job_with_others_behind_it_is_reported_until_it_is_cancelle
         assert reason.startswith("no progress in the queue of fetch for more than 25 s: the running jobs on worker")
         assert repr(attempt) in reason
         assert ((await queued.status()).obstacle, (await hung.status()).obstacle) == (reason, "")
-        (finding,) = await doctor.jobs(caller)
-        assert finding == doctor.Finding(False, "1 of the 2 unfinished jobs of fetch cannot continue", reason)
+        (finding,) = await doctor.check_jobs(caller)
+        assert finding == Finding(False, "1 of the 2 unfinished jobs of fetch cannot continue", reason)
         with pytest.raises(zmesh.RequestTimeout, match="no progress"):
             await queued.result(1.0)
 
