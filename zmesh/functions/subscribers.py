@@ -183,7 +183,7 @@ class SubscriberServer:
                 invocation.stop()
             raise_as_failure(error)
             raise
-        if handover is not None and handover.handled is not None:
+        if handover is not None and handover.handled_since_pause is not None:
             handover.record_handled(message)
 
     def _call(
@@ -193,7 +193,7 @@ class SubscriberServer:
             info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
             return self._middleware.run(info, call, self._threads.call if self._is_plain else None)
         # A batch would bypass ``_handle``, which reports gaps, and sets events aside during a handover.
-        is_setting_aside = self._handover is not None and self._handover.kept is not None
+        is_setting_aside = self._handover is not None and self._handover.set_aside_events is not None
         if following and not self._gaps and not is_setting_aside:
             call = partial(self._call_each, call, following)
         return self._threads.call(call) if self._is_plain else call()

@@ -9,8 +9,13 @@ but the header is ``pets:Dog pets:Animal``. If the subscriber has loaded ``Dog``
 A header has one *lineage* for each class of the publisher's type, separated by commas. A lineage is the name of a class
 followed by the names of its bases, separated by spaces. *Twins* are different classes that are encoded alike.
 
-Types are given as nodes of the serializer's type ``graph``. There, a ``Record`` is a class with fields, and
-``Alternatives`` is a union, whose ``leaves`` are its members. A ``Reader`` decodes payloads of one type.
+Types are given as nodes of the serializer's type ``graph``, in variables named ``kind``:
+
+- A ``Record`` is a class with fields.
+- ``Alternatives`` is a union, and its ``leaves`` are its members.
+- ``Named`` is an alias or a forward reference. A node's ``core`` is the type behind any aliases and ``Annotated``.
+
+A ``Reader`` decodes payloads of one type.
 """
 
 from __future__ import annotations
@@ -36,6 +41,9 @@ def _is_class(kind: graph.Type) -> TypeGuard[graph.Record]:
     return isinstance(kind, graph.Record) and kind.flavor is not graph.Flavor.TYPED_DICT
 
 
+# -- the publisher's side ----------------------------------------------------------------------------------------------
+
+
 def _could_be_read_as(own: graph.Record, other: graph.Record) -> bool:
     """Whether the payload of an instance of ``own`` would also be valid for another class."""
     has_fields = own.is_array or all(field.key in own.keys for field in other.fields if field.is_required)
@@ -55,7 +63,7 @@ def header_of(source: graph.Type | type, _module_count: int, sent: type | None =
     if kind is None:
         return ""
     # Look into unions and containers, but not into the fields of a class.
-    outer_types = graph.all_types(kind, enters=lambda each: not isinstance(each, graph.Record))
+    outer_types = graph.all_types(kind, enters=lambda inner: not isinstance(inner, graph.Record))
     records = list(filter(_is_class, outer_types))
     ambiguous = []
     for record in records:
@@ -78,8 +86,14 @@ def _has_base_or_twin(record: graph.Record) -> bool:
     return len(classes.lineage(record.cls)) > 1 or classes.has_twin(record)
 
 
+# -- the subscriber's side ---------------------------------------------------------------------------------------------
+
+
 def _narrowed(kind: graph.Type, lineages: list[list[str]]) -> Any:
-    """Return the annotation of a subscriber's type, with the publisher's classes in place of their bases and twins."""
+    """Return the annotation of a subscriber's type, with the publisher's classes in place of their bases and twins.
+
+    For example, the lineage ``pets:Dog pets:Animal`` turns ``list[Animal] | None`` into ``list[Dog] | None``.
+    """
     if isinstance(kind, graph.Named):
         return _narrowed(kind.inner, lineages)
     container = get_origin(kind.annotation)
@@ -94,63 +108,80 @@ def _narrowed(kind: graph.Type, lineages: list[list[str]]) -> Any:
     members = kind.leaves if isinstance(kind, graph.Alternatives) else [kind]
     # A member with metadata is left as it is, so that its constraints still apply.
     unconstrained = [member for member in members if get_origin(member.annotation) is not Annotated]
-    records = {member: member.core for member in unconstrained if _is_class(member.core)}
-    annotations, replaced = _publishers_classes(records, lineages)
+    class_members = {member: member.core for member in unconstrained if _is_class(member.core)}
+    annotations, replaced = _publishers_classes(class_members, lineages)
+
+    # Keep the members that no class of the publisher replaces.
     for member in members:
         if member in replaced:
             continue
-        if member is kind or member in records:
-            annotations.append(member.annotation)
-        else:
+        is_part_of_union = member is not kind
+        if is_part_of_union and member not in class_members:
+            # The member may be a container with classes inside.
             annotations.append(_narrowed(member, lineages))
+        else:
+            annotations.append(member.annotation)
     return Union[*annotations]
 
 
 def _publishers_classes(
-    records: dict[graph.Type, graph.Record], lineages: list[list[str]]
+    class_members: dict[graph.Type, graph.Record], lineages: list[list[str]]
 ) -> tuple[list[Any], set[graph.Type]]:
-    """Find the most specific class of each lineage that this process has loaded.
+    """Find the publisher's classes that can stand in for members of the subscriber's union.
 
-    ``records`` maps the members of the subscriber's union to their classes. Returns the annotations of the classes that
-    were found, and the members that they replace.
+    ``class_members`` maps those members to their classes. Returns the annotations of the classes that were found, and
+    the members that they replace.
     """
     annotations = []
     replaced = set()
     for lineage in lineages:
-        named_members = [member for member, record in records.items() if classes.full_name(record.cls) in lineage]
-        # If the lineage names no member, the publisher may have the same class in another module, so try them all.
-        for member in named_members or records:
-            found = classes.nearest_loaded(records[member].cls, lineage)
-            if found is None:
+        candidates = [member for member, record in class_members.items() if classes.full_name(record.cls) in lineage]
+        if not candidates:
+            # The publisher may have the same class in another module, so try all members.
+            candidates = list(class_members)
+        for member in candidates:
+            loaded = _most_specific_loaded(class_members[member], lineage)
+            if loaded is None:
                 continue
-            loaded_class, _ = found
-            loaded = classes.record_of(loaded_class, records[member])
-            if loaded is not None:
-                annotations.append(loaded.annotation)
-                replaced.add(member)
-                replaced.update(other for other, record in records.items() if classes.are_twins(record, loaded))
+            annotations.append(loaded.annotation)
+            replaced.add(member)
+            replaced.update(other for other, record in class_members.items() if classes.are_twins(record, loaded))
     return annotations, replaced
 
 
+def _most_specific_loaded(expected: graph.Record, lineage: list[str]) -> graph.Record | None:
+    """Return the most specific class of a lineage that this process has loaded, and that can replace ``expected``."""
+    found = classes.nearest_loaded(expected.cls, lineage)
+    if found is None:
+        return None
+    loaded_class, _ = found
+    return classes.record_of(loaded_class, expected)
+
+
+def _without_excluded_classes(kind: graph.Type, lineages: list[list[str]]) -> graph.Type:
+    """Remove the classes that the event cannot be, given the header's ``OWN_CLASS`` mark. Raises ``Mismatch``."""
+    event_lineage = next((lineage for lineage in lineages if OWN_CLASS in lineage), [])
+    members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
+    possible = []
+    for member in members:
+        is_ruled_out = _is_class(member.core) and classes.is_other_member(member.core.cls, event_lineage, lineages)
+        if not is_ruled_out:
+            possible.append(member)
+    if not possible:
+        raise Mismatch("", f"it is an instance of {event_lineage[0]!r:.200}")
+    if len(possible) == len(members):
+        return kind
+    return resolve(Union[*(member.annotation for member in possible)])
+
+
 @lru_cache(CACHED_TYPES)
-def _readers(reader: Reader, header: str, _module_count: int) -> tuple[Reader, Reader]:
+def _readers_for_header(reader: Reader, header: str, _module_count: int) -> tuple[Reader, Reader]:
     """Return a reader for the narrowed type, and one for the subscriber's own type as a fallback.
 
     Both leave out the classes that the header rules out. Raises ``Mismatch`` if no class remains.
     """
     lineages = [entry.split() for entry in header.split(",")]
-    sent_lineage = next((lineage for lineage in lineages if OWN_CLASS in lineage), [])
-    kind = reader.type
-    members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
-    possible = []
-    for member in members:
-        is_ruled_out = _is_class(member.core) and classes.is_other_member(member.core.cls, sent_lineage, lineages)
-        if not is_ruled_out:
-            possible.append(member)
-    if not possible:
-        raise Mismatch("", f"it is an instance of {sent_lineage[0]!r:.200}")
-    if len(possible) < len(members):
-        kind = resolve(Union[*(member.annotation for member in possible)])
+    kind = _without_excluded_classes(reader.type, lineages)
     fallback = Reader(kind, lineages)
     try:
         narrowed = Reader(resolve(_narrowed(kind, lineages)), lineages)
@@ -165,10 +196,13 @@ def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> 
     Warns if the payload fits several members of a union, and nothing says which one it is.
     """
     if header:
-        narrowed, reader = _readers(reader, header, len(sys.modules))
-        # A payload that does not fit the class in the header may still fit the subscriber's own type.
+        # Try the publisher's classes first. The narrowed reader has all that the header says, so that call needs none.
+        narrowed, fallback = _readers_for_header(reader, header, len(sys.modules))
         with suppress(*UNREADABLE):
-            return decode_event(payload, encoding, "", narrowed)
+            return decode_event(payload, encoding, header="", reader=narrowed)
+        # A payload that does not fit those classes may still fit the subscriber's own type.
+        reader = fallback
+
     if encoding == _PACKED and not reader.twins:
         try:
             return reader.quickly(payload)

@@ -7,8 +7,14 @@ subscribed for a moment, but only one of them handles events. Their supervisor t
 An event that is published during the overlap can reach both processes. So the predecessor also passes on the
 *fingerprints* of its events, and the successor skips its own copies of them.
 
-A subscriber with ``last_values`` or ``newest`` is said to *follow state*. Its successor subscribes as soon as it
-starts, because it needs the current values.
+The predecessor's part depends on the kind of subscriber:
+
+- An ordinary subscriber pauses its mailbox at PAUSE. At RELEASE, it unsubscribes, and returns the waiting events.
+- A member of a queue group asks publishers to prefer other members at PAUSE, and returns the waiting events at RELEASE.
+  It needs no fingerprints, because each event goes to only one member.
+- A subscriber with ``last_values`` or ``newest`` is said to *follow state*. Its successor needs the current values, and
+  so subscribes as soon as it starts. The predecessor therefore returns its events at PAUSE already, and only
+  unsubscribes at RELEASE.
 """
 
 from __future__ import annotations
@@ -152,10 +158,11 @@ class Handover:
         self._is_subscribed = False
         # The fingerprints of the events to skip, as a map from their content to their timestamps.
         self.repeats: dict[str, list[int]] = {}
-        # From ``PAUSE`` on, this collects the fingerprints of the durable events that are still handled here.
-        self.handled: list[Fingerprint] | None = None
-        # From ``PAUSE`` on, a subscriber that follows state collects its events here instead of handling them.
-        self.kept: dict[object, WaitingEvent] | None = None
+        # The next two fields are None in normal operation. ``PAUSE`` begins at most one of these collections.
+        # An ordinary subscriber collects the fingerprints of the durable events that it still handles.
+        self.handled_since_pause: list[Fingerprint] | None = None
+        # A subscriber that follows state collects its events, instead of handling them.
+        self.set_aside_events: dict[object, WaitingEvent] | None = None
         self._pause_timer: asyncio.TimerHandle | None = None
 
     async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
@@ -169,6 +176,8 @@ class Handover:
         if not self.has_predecessor or follows_state(self.subscription):
             await self._subscribe()
 
+    # -- what the subscriber calls for its events ----------------------------------------------------------------------
+
     def is_repeat(self, message: ReceivedMessage) -> bool:
         """Whether the predecessor has handled or returned another copy of this event. A match is used up."""
         if not self.repeats:
@@ -177,25 +186,32 @@ class Handover:
         timestamps = self.repeats.get(content)
         if not timestamps or isinstance(message._origin, _ReturnedOrigin):
             return False
-        nearest = min(timestamps, key=lambda each: abs(each - timestamp))
+        nearest = min(timestamps, key=lambda other: abs(other - timestamp))
         if abs(nearest - timestamp) > COPY_SKEW_MS:
             return False
         timestamps.remove(nearest)
         return True
 
     def record_handled(self, message: ReceivedMessage) -> None:
-        if self.handled is not None and message.is_durable:
-            self.handled.append(_fingerprint(message))
+        if self.handled_since_pause is not None and message.is_durable:
+            self.handled_since_pause.append(_fingerprint(message))
 
     def set_aside(self, message: ReceivedMessage) -> bool:
         """Keep an event for the successor. Returns False for a durable one, which is handled where it is stored."""
-        if self.kept is None or message.is_durable:
+        if self.set_aside_events is None or message.is_durable:
             return False
-        # With ``newest``, an event replaces the previous one of its key. Otherwise, each gets a key of its own.
-        key = (message.group, message.sender_node, message.key) if self.subscription.newest else len(self.kept)
-        self.kept.pop(key, None)
-        self.kept[key] = WaitingEvent.of(message)
+        key: object
+        if self.subscription.newest:
+            # The event replaces the previous one with the same topic, publisher and key.
+            key = message.group, message.sender_node, message.key
+            self.set_aside_events.pop(key, None)
+        else:
+            # Every event is kept, under a serial number.
+            key = len(self.set_aside_events)
+        self.set_aside_events[key] = WaitingEvent.of(message)
         return True
+
+    # -- the steps -----------------------------------------------------------------------------------------------------
 
     async def perform(self, step: HandoverStep, remainder: Remainder, timeout_s: float) -> Remainder:
         """Carry out one step.
@@ -208,7 +224,7 @@ class Handover:
             return await self._release(timeout_s)
         if step is HandoverStep.PAUSE:
             if follows_state(self.subscription):
-                return await self._stop_following(timeout_s)
+                return await self._pause_state_follower(timeout_s)
             self._pause()
             return Remainder()
         # ``RESUME`` subscribes too, because a predecessor whose successor has died may have unsubscribed already.
@@ -219,7 +235,7 @@ class Handover:
 
     def _take_over(self, remainder: Remainder) -> None:
         """Become the active subscriber, beginning with the returned events that match this subscription."""
-        self.handled = None
+        self.handled_since_pause = None
         self._set_leaving(is_on=False)
         self.repeats = {}
         for content, timestamp in remainder.repeats:
@@ -228,10 +244,10 @@ class Handover:
 
     def resume(self, events: list[WaitingEvent]) -> None:
         """Handle these events, and then those that wait in the mailbox."""
-        if self.kept is not None and self._is_subscribed:
+        if self.set_aside_events is not None and self._is_subscribed:
             # This subscriber has paused, but no successor has taken over. It handles the events that it has set aside.
-            events = list(self.kept.values())
-            self.kept = None
+            events = list(self.set_aside_events.values())
+            self.set_aside_events = None
         messages = [event.message() for event in events]
         if messages and follows_state(self.subscription):
             # If both processes have received an event, keep this subscriber's copy, because that is ordered after the
@@ -251,7 +267,7 @@ class Handover:
         with suppress(NetworkError):
             await self._agent.leave_group(self.subscription.topic)
 
-    async def _stop_following(self, timeout_s: float) -> Remainder:
+    async def _pause_state_follower(self, timeout_s: float) -> Remainder:
         """Perform ``PAUSE`` for a subscriber that follows state: finish the running events, and return the others.
 
         The mailbox keeps running, and ``set_aside`` collects its events. If it were paused, publishers would hold some
@@ -260,8 +276,8 @@ class Handover:
         runtime = self._node.plane.runtime
         if self._pause_timer is not None:
             self._pause_timer.cancel()
-        self.kept = self.kept or {}
-        kept = self.kept
+        self.set_aside_events = self.set_aside_events or {}
+        kept = self.set_aside_events
         deadline = runtime.clock() + timeout_s
         mailbox = self._mailbox
         while (mailbox.running or mailbox.backlog) and runtime.clock() < deadline:  # noqa: ASYNC110 - no event marks that
@@ -272,13 +288,15 @@ class Handover:
         return Remainder(list(kept.values()))
 
     def _pause(self) -> None:
+        """Perform ``PAUSE`` for an ordinary subscriber, or for a member of a queue group."""
         if self.subscription.queue is None:
-            self.handled = []
+            self.handled_since_pause = []
             self._mailbox.pause()
         else:
             self._set_leaving(is_on=True)
 
     def _set_leaving(self, *, is_on: bool) -> None:
+        """Tell the publishers of a queue group whether to avoid this member."""
         if self.subscription.queue is not None:
             self._mailbox.is_handing_over = is_on
             self._node.agent_manager.health.set_leaving(self._agent.agent_id, is_on=is_on)
@@ -289,19 +307,23 @@ class Handover:
         if self.subscription.queue is None:
             await self._unsubscribe()
         if follows_state(self.subscription):
-            self.kept = {}  # The successor has these events.
+            # The successor has all events that were set aside, so drop them. Any late ones are set aside too.
+            self.set_aside_events = {}
             return Remainder()
+
         waiting = [message for message in self._mailbox.take_waiting() if message.group and not self.is_repeat(message)]
         events = list(map(WaitingEvent.of, waiting))
-        self.resume([])
+        # Durable events cannot be returned, because they are in this node's journal. Let the mailbox handle them.
+        self.resume(events=[])
         try:
             await self._wait_until_idle(timeout_s)
         except asyncio.CancelledError:
+            # The handover was abandoned, so this subscriber handles the events after all.
             self.resume(events)
             raise
-        if self.handled is None:
+        if self.handled_since_pause is None:
             return Remainder(events)
-        return Remainder(events, [*self.handled, *map(_fingerprint, waiting)])
+        return Remainder(events, [*self.handled_since_pause, *map(_fingerprint, waiting)])
 
     async def _wait_until_idle(self, timeout_s: float) -> None:
         """Wait until the subscriber has been idle for ``IDLE_S``, or until ``timeout_s`` has passed.
@@ -310,30 +332,37 @@ class Handover:
         timeout, up to a total of ``MAX_DURABLE_S``.
         """
         clock = self._node.plane.runtime.clock
-        busy_at = progress_at = clock()
-        final_deadline = busy_at + max(timeout_s, MAX_DURABLE_S)
-        delivered = self._mailbox.delivered
-        while clock() < min(busy_at + IDLE_S, progress_at + timeout_s, final_deadline):
-            handled = len(self.handled or ())
+        began_at = clock()
+        idle_at = began_at + IDLE_S
+        timeout_at = began_at + timeout_s
+        latest_timeout_at = began_at + max(timeout_s, MAX_DURABLE_S)
+        while clock() < min(idle_at, timeout_at):
+            delivered_before = self._mailbox.delivered
+            handled_before = len(self.handled_since_pause or ())
             await asyncio.sleep(POLL_S)
-            inbox = self._node.agent_manager.durable.inbox
-            is_arriving = inbox is not None and inbox.is_storing_for(self._agent.agent_id)
-            has_work = is_arriving or self._mailbox.running or self._mailbox.backlog
-            if has_work or self._mailbox.delivered != delivered:
-                busy_at = clock()
-                delivered = self._mailbox.delivered
-            if len(self.handled or ()) > handled:
-                progress_at = clock()
+            if self._has_work() or self._mailbox.delivered != delivered_before:
+                idle_at = clock() + IDLE_S
+            if len(self.handled_since_pause or ()) > handled_before:
+                timeout_at = min(clock() + timeout_s, latest_timeout_at)
+
+    def _has_work(self) -> bool:
+        """Whether an event is being stored for this subscriber, is being handled, or waits in its mailbox."""
+        inbox = self._node.agent_manager.durable.inbox
+        is_arriving = inbox is not None and inbox.is_storing_for(self._agent.agent_id)
+        return bool(is_arriving or self._mailbox.running or self._mailbox.backlog)
 
 
 class TemporarySubscriber(Handover):
-    """Keeps a subscriber's events between the exit of its process and the start of the next one."""
+    """Keeps a subscriber's events between the exit of its process and the start of the next one.
+
+    It takes part in two handovers: as the successor of the old process, and then as the predecessor of the new one.
+    """
 
     def __init__(self, subscription: SubscribeOptions) -> None:
         super().__init__(subscription)
         self.has_predecessor = True
-        self._kept: list[ReceivedMessage] = []
-        self._kept_bytes = 0
+        self._buffered: list[ReceivedMessage] = []
+        self._buffered_bytes = 0
 
     async def _subscribe(self) -> None:
         if not self.subscription.durable:  # Its events wait in journals, from where they arrive in order.
@@ -344,16 +373,16 @@ class TemporarySubscriber(Handover):
         """The handler of the temporary subscriber's agent."""
         if message.group is None or self.is_repeat(message):
             return
-        self._kept.append(message)
-        self._kept_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES
-        if self._kept_bytes > MAX_KEPT_BYTES and self._is_subscribed:
+        self._buffered.append(message)
+        self._buffered_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES
+        if self._buffered_bytes > MAX_KEPT_BYTES and self._is_subscribed:
             logger.warning("no more events of %r are kept until a worker has started", self.subscription.topic)
             await self._unsubscribe()
 
     async def _release(self, timeout_s: float) -> Remainder:
         remainder = await super()._release(timeout_s)
-        events = [*map(WaitingEvent.of, self._kept), *remainder.events]
-        repeats = [*remainder.repeats, *map(_fingerprint, self._kept)] if self.subscription.queue is None else []
-        self._kept = []
-        self._kept_bytes = 0
+        events = [*map(WaitingEvent.of, self._buffered), *remainder.events]
+        repeats = [*remainder.repeats, *map(_fingerprint, self._buffered)] if self.subscription.queue is None else []
+        self._buffered = []
+        self._buffered_bytes = 0
         return Remainder(events, repeats)

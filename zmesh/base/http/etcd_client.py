@@ -2,6 +2,9 @@
 
 ``EtcdClient`` sends each request to one member of the cluster, and fails over to the next. The rest of the file maps
 etcd's errors to those of zmesh, and defines etcd's messages.
+
+In this file, a *member* is one server of the etcd cluster, and its *endpoint* is its URL. A *path*, such as
+``/v3/kv/txn``, names an operation. An *attempt* sends a request to one member, and a *round* tries each member once.
 """
 
 from __future__ import annotations
@@ -66,7 +69,7 @@ MAX_TRANSFER_S: Final = 120.0
 # Requests fail once the cluster has had no leader for this long. Most elections are shorter.
 ELECTION_S: Final = 3.0
 # If no member has reported a missing leader for this long, the time without a leader is measured from zero again.
-FORGET_S: Final = 30.0
+LEADERLESS_RESET_S: Final = 30.0
 # One request renews this many leases, which fit into the 512 bytes that etcd reads first.
 RENEWED_AT_ONCE: Final = 16
 # A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
@@ -74,8 +77,8 @@ PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
 NEVER: Final = float("-inf")
 CANCELLED: Final = 1  # gRPC has this status code for a cancelled call.
 DELETED: Final = "DELETE"  # The event for a deleted key has this type.
-FAILURE: Final = b'{"error":'
-HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
+ERROR_LINE_PREFIX: Final = b'{"error":'
+REQUIRE_LEADER: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
 def _enable_keepalive(response: aiohttp.ClientResponse) -> None:
@@ -117,26 +120,32 @@ class EtcdClient:
         self._clock = clock
         self._thread = LoopThread(asyncio.get_running_loop())
         self._endpoint_index = 0
-        # This is true from a failed request until the next answered one.
-        self.is_failing = False
+        self._session = HttpSession(address.endpoints[0], address.tls)
+        self._streams: dict[aiohttp.StreamReader, None] = {}
+        # Once the client is closed, all calls raise this error.
+        self._error: NetworkError | None = None
+
+        # -- authentication
         # The token is None until the next login, and empty if the cluster has no users.
         self.token: str | None = None
         # These are the running logins, by endpoint.
         self._logins: dict[str, asyncio.Task[None]] = {}
-        # Members first and last reported the current lack of a leader at these times.
+
+        # -- the health of the cluster
+        # The flag is set from a failed request until the next successful one.
+        self.is_failing = False
         self._leaderless_since = NEVER
-        self._leaderless_at = NEVER
-        self._session = HttpSession(address.endpoints[0], address.tls)
-        self._answered_at: dict[str, float] = {}
-        self._timed_out_at = dict.fromkeys(address.endpoints, NEVER)
-        self._streams: dict[aiohttp.StreamReader, None] = {}
+        self._last_leaderless_report_at = NEVER
+        self._member_answered_at: dict[str, float] = {}
+        self._member_timed_out_at = dict.fromkeys(address.endpoints, NEVER)
+
+        # -- concurrency limits
         # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
         self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
         self._large_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
-        # For each path, these have the event loop's time of the last answer, and of a large transfer's last progress.
-        self._finished_at: dict[str, float] = {}
-        self._transferred_at: dict[str, float] = {}
-        self._error: NetworkError | None = None
+        # For each path, these have the event loop's time of the last success, and of a large transfer's last progress.
+        self._path_succeeded_at: dict[str, float] = {}
+        self._path_transferred_at: dict[str, float] = {}
 
     # -- the present member --------------------------------------------------------------------------------------------
 
@@ -148,7 +157,7 @@ class EtcdClient:
 
     @property
     def _attempt_s(self) -> float:
-        is_overloaded = self._clock() - min(self._timed_out_at.values()) < OVERLOADED_S
+        is_overloaded = self._clock() - min(self._member_timed_out_at.values()) < OVERLOADED_S
         factor = OVERLOADED_FACTOR if is_overloaded else 1
         return max(factor * ATTEMPT_S, self._least_wait_s)
 
@@ -170,7 +179,13 @@ class EtcdClient:
     async def ask_for_bytes(self, path: str, request: bytes, timeout_s: float) -> bytes:
         """Like ``ask``, with JSON for the request and the response.
 
-        A ``DefaultTimeout`` does not count the wait behind requests that succeed, or the time of large transfers.
+        The request first queues for a concurrency slot, and is then sent. A timeout that the user has chosen is a
+        strict limit for both stages together. A ``DefaultTimeout``, which zmesh has chosen, should expire only if etcd
+        makes no progress. It therefore restarts:
+
+        - while the request is queued, whenever another request on its path succeeds.
+        - whenever a large transfer on its path advances. Once the request has a slot, this adds at most
+          ``MAX_TRANSFER_S``.
         """
         self._check_open()
         reasons: Reasons = {}
@@ -180,21 +195,22 @@ class EtcdClient:
         is_queued = True
 
         def restart_after_progress() -> None:
-            """While a request is queued, its ``DefaultTimeout`` restarts whenever others on its path make progress."""
             nonlocal began_at
             if is_queued and isinstance(timeout_s, DefaultTimeout):
-                began_at = max(began_at, self._transferred_at.get(path, NEVER), self._finished_at.get(path, NEVER))
+                began_at = max(
+                    began_at, self._path_transferred_at.get(path, NEVER), self._path_succeeded_at.get(path, NEVER)
+                )
 
         def remaining_s() -> float:
             restart_after_progress()
             counted_from = began_at
             if isinstance(timeout_s, DefaultTimeout):
-                # A large transfer postpones the deadline, by at most ``MAX_TRANSFER_S``.
-                transferred_at = min(self._transferred_at.get(path, NEVER), began_at + MAX_TRANSFER_S)
+                latest_restart_at = began_at + MAX_TRANSFER_S
+                transferred_at = min(self._path_transferred_at.get(path, NEVER), latest_restart_at)
                 counted_from = max(began_at, transferred_at)
             deadline = counted_from + timeout_s
             if is_queued:
-                # A request that left the queue just before its deadline would only cost a connection.
+                # Give up while there is still time for one attempt. A later start would only waste a connection.
                 return deadline - loop.time() - attempt_s
             return deadline - loop.time()
 
@@ -203,7 +219,7 @@ class EtcdClient:
             async with sliding_timeout(remaining_s), slots:
                 restart_after_progress()  # This records the progress that has freed the slot.
                 is_queued = False
-                return await self._ask_all(path, request, attempt_s, reasons)
+                return await self._ask_with_failover(path, request, attempt_s, reasons)
         except TimeoutError:
             if is_queued and not self.is_failing:
                 raise self._unanswered("etcd is busy with earlier requests of this node") from None
@@ -213,16 +229,17 @@ class EtcdClient:
     def _unanswered(self, reason: str) -> MinorityPartition:
         return MinorityPartition.with_ending(reason, self._if_silent)
 
-    async def _ask_all(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
+    async def _ask_with_failover(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
         """Try the members in turn until one answers, and record in ``reasons`` why the others have failed."""
         attempts = 0
         rounds = 1
-        timeouts = Backoff(attempt_s)
+        doubling_timeout = Backoff(attempt_s)
         while True:
             endpoint = self.endpoint
             attempts += 1
             try:
-                return await self._ask_one(endpoint, path, request, timeouts.pause_s(rounds))
+                timeout_s = doubling_timeout.pause_s(rounds)
+                return await self._ask_one(endpoint, path, request, timeout_s)
             except LeaseGone:
                 raise LeaseGone(is_repeated=attempts > 1) from None
             except MemberUnavailable as error:
@@ -255,9 +272,9 @@ class EtcdClient:
         if not any(isinstance(reason, Leaderless) for reason in reasons.values()):
             return
         now = self._clock()
-        if now - self._leaderless_at > FORGET_S:
+        if now - self._last_leaderless_report_at > LEADERLESS_RESET_S:
             self._leaderless_since = now
-        self._leaderless_at = now
+        self._last_leaderless_report_at = now
         if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
             raise self._unanswered(
                 f"etcd has had no leader for a long time: start its missing members ({_describe(reasons)})"
@@ -271,12 +288,12 @@ class EtcdClient:
 
         def postpone() -> None:
             nonlocal deadline
-            self._transferred_at[path] = loop.time()
+            self._path_transferred_at[path] = loop.time()
             deadline = loop.time() + max(timeout_s, QUIET_S)
 
         checking = None
         if len(request) > LARGE_BYTES:
-            checking = asyncio.create_task(self._while_alive(endpoint, postpone))
+            checking = asyncio.create_task(self._postpone_while_alive(endpoint, postpone))
         body = bytearray()
         try:
             async with sliding_timeout(lambda: deadline - loop.time()):
@@ -294,18 +311,19 @@ class EtcdClient:
         finally:
             if checking is not None:
                 await cancel_and_wait([checking])
+
         data = bytes(body)
-        self._answered_at[endpoint] = self._clock()
+        self._member_answered_at[endpoint] = self._clock()
         # The answer to a stream of requests has status 200 even if it fails. The failure is then in its last line.
         _, _, last_line = data.rstrip().rpartition(b"\n")
-        if response.status != OK or last_line.startswith(FAILURE):
+        if response.status != OK or last_line.startswith(ERROR_LINE_PREFIX):
             raise self._handle_token_failure(failure_of(endpoint, last_line), token)
-        self._leaderless_at = NEVER
+        self._last_leaderless_report_at = NEVER
         self.is_failing = False
-        self._finished_at[path] = loop.time()
+        self._path_succeeded_at[path] = loop.time()
         return data
 
-    async def _while_alive(self, endpoint: str, postpone: Callable[[], None]) -> None:
+    async def _postpone_while_alive(self, endpoint: str, postpone: Callable[[], None]) -> None:
         """Call ``postpone`` whenever a member answers a check. The progress of an upload cannot be seen directly."""
         until = self._clock() + MAX_TRANSFER_S
         while self._error is None and self._clock() < until:
@@ -315,13 +333,15 @@ class EtcdClient:
                 postpone()
 
     async def post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
-        headers = HEADERS | {"Authorization": token} if token else HEADERS
+        headers = REQUIRE_LEADER
+        if token:
+            headers = headers | {"Authorization": token}
         self._check_open()
         return await self._session.request("POST", endpoint + path, request, headers)
 
     def _unavailable(self, endpoint: str, error: Exception) -> MemberUnavailable:
         if isinstance(error, TimeoutError):
-            self._timed_out_at[endpoint] = self._clock()
+            self._member_timed_out_at[endpoint] = self._clock()
         refusal = self._session.tls_refusal(endpoint, error)
         if refusal is not None:
             return MemberUnusable(refusal)
@@ -462,13 +482,15 @@ class EtcdClient:
             async for line in lines:
                 watched = decode(line, WatchLine)
                 if watched.result is None:
-                    raise refusal_of(endpoint, watched.error or EtcdFailure(message="nothing"))
+                    raise _translate_failure(endpoint, watched.error or EtcdFailure(message="nothing"))
                 if watched.result.compact_revision:
                     raise RevisionGone(
                         "etcd has compacted the requested revisions, so the watch cannot resume from them"
                     )
                 if watched.result.canceled:
-                    raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason))
+                    raise _translate_failure(
+                        endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason)
+                    )
                 yield watched.result
 
     async def _read_more(self, endpoint: str, content: aiohttp.StreamReader) -> bytes:
@@ -481,7 +503,7 @@ class EtcdClient:
 
     async def _check_alive(self, endpoint: str, recent_s: float = QUIET_S) -> None:
         """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
-        if self._clock() - self._answered_at.get(endpoint, 0.0) <= recent_s:
+        if self._clock() - self._member_answered_at.get(endpoint, 0.0) <= recent_s:
             return
         try:
             await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
@@ -512,21 +534,21 @@ class EtcdClient:
 # resource exhausted, internal, unavailable.
 TRANSIENT_CODES: Final = frozenset((1, 2, 4, 8, 13, 14))
 
-ASK_LESS: Final = "write less at once, or raise etcd's --max-request-bytes"
-RIGHT_USER: Final = "give all nodes etcd's current user name and password, as in etcd://USER:PASSWORD@HOST"
+SIZE_ADVICE: Final = "write less at once, or raise etcd's --max-request-bytes"
+LOGIN_ADVICE: Final = "give all nodes etcd's current user name and password, as in etcd://USER:PASSWORD@HOST"
 
 # Every member refuses these requests. The table maps the beginning of etcd's message to an error class and advice.
 REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
-    "request is too large": (MessageTooLarge, ASK_LESS),
-    "grpc: received message larger than max": (MessageTooLarge, ASK_LESS),
+    "request is too large": (MessageTooLarge, SIZE_ADVICE),
+    "grpc: received message larger than max": (MessageTooLarge, SIZE_ADVICE),
     "too many operations in txn request": (UsageError, "split the transaction, or raise etcd's --max-txn-ops"),
     "duplicate key given in txn request": (UsageError, "write each key at most once per transaction"),
     "permission denied": (
         Refused,
         "grant access to the role of the etcd user with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
     ),
-    "authentication failed, invalid user ID or password": (Refused, RIGHT_USER),
-    "user name not found": (Refused, RIGHT_USER),
+    "authentication failed, invalid user ID or password": (Refused, LOGIN_ADVICE),
+    "user name not found": (Refused, LOGIN_ADVICE),
     "corrupt cluster": (
         PeerError,
         "etcd's members have inconsistent data: restore those listed by 'etcdctl alarm list'",
@@ -583,9 +605,9 @@ ERRORS_BY_MESSAGE: Final[Mapping[str, Callable[[str], Exception]]] = {
 
 
 def failure_of(endpoint: str, data: bytes) -> Exception:
-    """The error for an answer with a status other than 200."""
+    """Return the exception for the body of a failed response, which may come from etcd or from a proxy."""
     try:
-        return refusal_of(endpoint, failure_in(data))
+        return _translate_failure(endpoint, _decode_failure(data))
     except PeerError:  # The answer came from a proxy or another server.
         text = data[:MAX_SHOWN].decode(errors="replace").strip()
     if "HTTP request to an HTTPS server" in text:
@@ -599,7 +621,7 @@ def failure_of(endpoint: str, data: bytes) -> Exception:
     return MemberUnavailable(f"{endpoint} says: {text}")
 
 
-def failure_in(data: bytes) -> EtcdFailure:
+def _decode_failure(data: bytes) -> EtcdFailure:
     """Read the failure from an answer. In answers to a stream of requests it is one level deeper.
 
     Raises ``PeerError``.
@@ -608,7 +630,7 @@ def failure_in(data: bytes) -> EtcdFailure:
     return reply.error if isinstance(reply.error, EtcdFailure) else decode(data, EtcdFailure)
 
 
-def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
+def _translate_failure(endpoint: str, failure: EtcdFailure) -> Exception:
     """The error for the caller, or ``MemberUnavailable`` if another member may answer."""
     _, _, text = failure.message.rpartition("etcdserver: ")
     reply = f"{endpoint} says: {text}"
@@ -616,7 +638,7 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
         if text.startswith(beginning):
             return kind(f"{reply}: {advice}")
     if text in TOKEN_MESSAGES:
-        return TokenRefused(f"{reply}: {RIGHT_USER}")
+        return TokenRefused(f"{reply}: {LOGIN_ADVICE}")
     if text in ERRORS_BY_MESSAGE:
         return ERRORS_BY_MESSAGE[text](reply)
     if endpoint.startswith("https:") and text.startswith(GATEWAY_DISCONNECTED):
@@ -645,8 +667,7 @@ def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
 # -- etcd's messages ---------------------------------------------------------------------------------------------------
 #
 # Names and fields are those of etcd (api/etcdserverpb/rpc.proto), as far as they are used here. Bytes are sent as
-# base64 and numbers as strings; msgspec converts both. etcd reads a missing number as 0, but a comparison with a
-# missing operand compares with nothing. Therefore operands are None or sent, even if they are 0.
+# base64 and numbers as strings; msgspec converts both.
 #
 # An empty list is safe as a default here, because msgspec copies it for each object.
 
@@ -677,7 +698,10 @@ class _Response(msgspec.Struct):
 
 
 class EtcdCompare(_Request):
-    """A condition on a key, with one of the operands."""
+    """A condition on a key. Exactly one of the optional fields is set, and holds the value to compare with.
+
+    Those fields default to None instead of 0, because a comparison with 0 must send its 0, and defaults are omitted.
+    """
 
     key: bytes
     target: str

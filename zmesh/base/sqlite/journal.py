@@ -57,8 +57,8 @@ Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
 MAX_GROUP_TASKS: Final = 4096
 # A copy advances by this many pages between two commits, which takes half a millisecond.
 COPIED_PAGES: Final = 64
-# Commits wait at most this long for the copies of other journals. Usually that takes milliseconds.
-HOLD_S: Final = 1.0
+# A backup of several journals pauses the commits of each until all are copied, but at most for this long.
+MAX_COPY_PAUSE_S: Final = 1.0
 # A task that may wait for others is delayed by at most this time.
 IDLE_S: Final = 0.03
 # Free pages are returned to the disk after this long without tasks.
@@ -69,8 +69,9 @@ RETURNED_PAGES: Final = 256
 FEW_PAGES: Final = 8
 # The write-ahead log restarts after this many commits, however short it is. Syncing a file that grows takes twice as
 # long as overwriting it.
-LOGGED_COMMITS: Final = 128
-# A command up to this size may be one that deletes data, so it may use the disk's headroom.
+COMMITS_PER_CHECKPOINT: Final = 128
+# A write up to this size may use the disk's headroom (see ``Journal.claim``). Even a deletion can need a small write,
+# such as an entry in the Raft log.
 SMALL_BYTES: Final = 4096
 # These errors fail the whole transaction, whichever statement caused them.
 _TRANSACTION_ERRORS: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
@@ -113,7 +114,7 @@ class Journal:
         # Once a claim for space has failed, later claims of the group get this error, unless they may use the headroom.
         self._disk_full_error: Exception | None = None
         # A task has claimed space in the current transaction.
-        self._has_claimed = False
+        self._has_claimed_space = False
         self._call = call or _at_once
         self._on_loss = on_loss
         self.queue: SimpleQueue[JournalTask[Any] | None] = SimpleQueue()
@@ -124,7 +125,8 @@ class Journal:
         self._is_ending = False
         # The thread waits this long for a task before it releases pages. None means that there is nothing to release.
         self._release_after_s: float | None = RELEASE_AFTER_S
-        self._checkpoint_at = LOGGED_COMMITS
+        self._checkpoint_at = COMMITS_PER_CHECKPOINT
+        # Copies and scrubs wait here, because they must run outside a transaction. A scrub is (rewrites, callback).
         self._copies: deque[JournalCopy] = deque()
         self._scrubs: deque[tuple[bool, Done[None]]] = deque()
         # The tasks of the current transaction have found these losses.
@@ -139,6 +141,8 @@ class Journal:
         """The journal that this process has open there, if any."""
         journal = _opened.get(path)
         return None if journal is None or journal.is_closed else journal
+
+    # -- submitting tasks ----------------------------------------------------------------------------------------------
 
     def submit(
         self,
@@ -192,7 +196,7 @@ class Journal:
     def _claim(self, size: int, *, may_use_headroom: bool) -> None:
         if self._disk_full_error is not None and not may_use_headroom:
             raise self._disk_full_error.with_traceback(None)
-        self._has_claimed = True
+        self._has_claimed_space = True
         if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
             error = sqlite3.OperationalError("the write would use up the reserved disk space")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
@@ -207,6 +211,8 @@ class Journal:
         if own.error is not None:
             raise own.error
         return own.value  # type: ignore[return-value]  # without an error this is the result of the work
+
+    # -- copying, scrubbing and closing --------------------------------------------------------------------------------
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         """Copy everything into an empty database. Blocks until that is done; commits continue meanwhile."""
@@ -289,21 +295,27 @@ class Journal:
                 self._release_after_s = None
                 self._report_unexpected(error)
             while self._copies:
-                copy = self._copies.popleft()
-                copy_error = self.copy(copy)
-                copy.end(copy_error)
-                copy.hold()
+                self._run_next_copy()
             while self._scrubs:
-                rewrites, done = self._scrubs.popleft()
-                # This task is never executed. It only carries the outcome to ``done``.
-                scrub = JournalTask(_do_nothing, done)
-                scrub.error = self._scrub(rewrites=rewrites)
-                self._schedule_callbacks([scrub], [])
+                self._run_next_scrub()
         try:
             self.connection.close()
         except sqlite3.Error:
             # The final checkpoint has failed. The log has all data, and the next start reads it.
             self.commits_failed += 1
+
+    def _run_next_copy(self) -> None:
+        requested = self._copies.popleft()
+        error = self.copy(requested)
+        requested.end(error)
+        requested.pause_until_released()
+
+    def _run_next_scrub(self) -> None:
+        rewrites, done = self._scrubs.popleft()
+        # This task is never executed. It only carries the outcome to ``done``.
+        scrub = JournalTask(_do_nothing, done)
+        scrub.error = self._scrub(rewrites=rewrites)
+        self._schedule_callbacks([scrub], [])
 
     def _report_unexpected(self, error: Exception) -> None:
         try:
@@ -315,12 +327,12 @@ class Journal:
 
     def _step(self) -> None:
         """Wait for a group of tasks and commit it. If none arrives in time, return free pages to the disk instead."""
-        group, self._is_ending = self._collect()
+        group, self._is_ending = self._collect_group()
         if group:
             self.commit(group)
             self._release_after_s = RELEASE_AFTER_S
             if self.commits >= self._checkpoint_at:
-                self._checkpoint_at = self.commits + LOGGED_COMMITS
+                self._checkpoint_at = self.commits + COMMITS_PER_CHECKPOINT
                 # If this fails, for example on a full disk, the log keeps its pages.
                 with suppress(sqlite3.Error):
                     self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
@@ -334,7 +346,7 @@ class Journal:
             before = spare_pages(self.connection)
             if before <= 0:
                 return False
-            self._return_pages(min(before, RETURNED_PAGES))
+            self._vacuum_pages(min(before, RETURNED_PAGES))
             left = spare_pages(self.connection)
             if 0 < left < before:
                 return True
@@ -344,7 +356,7 @@ class Journal:
         self._reserve.empty_log()
         return False
 
-    def _return_pages(self, count: int) -> None:
+    def _vacuum_pages(self, count: int) -> None:
         # Run as a script, because ``execute`` ends this statement after its first page.
         try:
             self.connection.executescript(f"PRAGMA incremental_vacuum({count})")
@@ -360,28 +372,22 @@ class Journal:
 
         The same connection does both, so SQLite puts those commits into the copy too.
         """
-        min_left = float("inf")
+        fewest_pages_left = inf
 
-        def may_commit() -> bool:
-            if self._is_ending or copy.is_released:
-                raise JournalError(f"the journal {self.path} was closed before the copy was complete: copy it again")
-            return not copy.is_due
-
-        def on_progress(status: int, left: int, total: int) -> None:
-            nonlocal min_left
+        def on_progress(status: int, pages_left: int, total_pages: int) -> None:
+            nonlocal fewest_pages_left
             if status == sqlite3.SQLITE_DONE:
                 return
             # Tasks are committed only after the copy has gained ground, so that it outruns any growth of the file.
-            if left < min_left and may_commit() and not self.queue.empty():
-                min_left = left
-                self._step()
-            # Only the last step is left. Keep committing tasks until ``finish`` is called.
-            copied = total - left
-            while may_commit() and self._page_count() - copied <= COPIED_PAGES:
-                copy.ready.set()
-                self._step()
+            if pages_left < fewest_pages_left:
+                self._check_not_abandoned(copy)
+                if not copy.is_due and not self.queue.empty():
+                    fewest_pages_left = pages_left
+                    self._step()
+            self._delay_last_step(copy, copied_pages=total_pages - pages_left)
 
         try:
+            # SQLite calls back only after a step. In a small file, the first step is also the last, and must wait too.
             on_progress(sqlite3.SQLITE_OK, self._page_count(), self._page_count())
             self.connection.backup(copy.target, pages=COPIED_PAGES, progress=on_progress)
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
@@ -390,11 +396,26 @@ class Journal:
             return self._explained(error)
         return None
 
+    def _delay_last_step(self, copy: JournalCopy, copied_pages: int) -> None:
+        """While only one step of a copy is left, keep committing tasks until ``copy.finish`` is called."""
+        while True:
+            self._check_not_abandoned(copy)
+            if copy.is_due or self._page_count() - copied_pages > COPIED_PAGES:
+                return
+            copy.ready.set()
+            self._step()
+
+    def _check_not_abandoned(self, copy: JournalCopy) -> None:
+        if self._is_ending or copy.is_released:
+            raise JournalError(f"the journal {self.path} was closed before the copy was complete: copy it again")
+
     def _page_count(self) -> int:
         (count,) = self.connection.execute("PRAGMA page_count").fetchone()
         return int(count)
 
-    def _collect(self) -> tuple[list[JournalTask[Any]], bool]:
+    # -- committing a group of tasks -----------------------------------------------------------------------------------
+
+    def _collect_group(self) -> tuple[list[JournalTask[Any]], bool]:
         """The next group of tasks, and whether it is the last one."""
         group: list[JournalTask[Any]] = []
         queue = self.queue
@@ -434,11 +455,14 @@ class Journal:
             self._commit_in_parts(group, finished)
         finally:
             self._disk_full_error = None
-            # No task is left, except after an error. Each then has the outcome of its last attempt.
+            # Normally all tasks are reported by now. After an exception, the others get their last attempt's outcome.
             self.report_results(group[len(finished) :])
 
     def _commit_in_parts(self, group: list[JournalTask[Any]], finished: list[JournalTask[Any]]) -> None:
-        """Commit what a full disk allows, in order, and add the finished tasks to ``finished``."""
+        """Commit what a full disk allows, in order, and add the finished tasks to ``finished``.
+
+        A group that does not fit is halved, until each part fits or consists of a single task.
+        """
         first = group[0]
         had_room = self._transact_with_reserve(group)
         if not had_room:
@@ -449,7 +473,8 @@ class Journal:
                 return
             if isinstance(first, RemovalTask):
                 self._remove_in_parts(first)
-            elif self._has_claimed:
+            elif self._has_claimed_space:
+                # This task adds data, and does not fit even alone. Let the group's later claims fail without a try.
                 self._disk_full_error = first.error
         finished += group
         self.report_results(group)
@@ -458,24 +483,25 @@ class Journal:
         """Delete a task's items in parts, halving the size until a part fits. A failure undoes no earlier part."""
         removed = 0
         start = 0
-        count = len(removal.items) // 2
+        part_size = len(removal.items) // 2
         losses: list[JournalLoss] = []
-        while count and start < len(removal.items):
-            part = RemovalTask(removal.work, removal.items[start : start + count], None)
+        # If not even one item fits, the loop ends, and the task keeps its "disk full" error.
+        while part_size > 0:
+            if start >= len(removal.items):
+                removal.value = removed
+                removal.error = None
+                break
+            part = RemovalTask(removal.work, removal.items[start : start + part_size], None)
             had_room = self._transact_with_reserve([part])
             if not had_room:
-                count //= 2
-            elif part.error is None:
-                removed += part.value or 0
-                start += count
-                losses += self._new_losses
-            else:
+                part_size //= 2
+                continue
+            if part.error is not None:
                 removal.error = part.error
-                count = 0
-        # ``count`` is 0 if a part has failed, or if not even one item fits. The task then keeps its error.
-        if count:
-            removal.value = removed
-            removal.error = None
+                break
+            removed += part.value or 0
+            start += part_size
+            losses += self._new_losses
         self._new_losses = losses
 
     def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> bool:
@@ -485,7 +511,7 @@ class Journal:
     def _transact(self, group: list[JournalTask[Any]]) -> bool:
         """Give each task its value or its error. Returns False if all have failed because the disk is full."""
         self._new_losses = []
-        self._has_claimed = False
+        self._has_claimed_space = False
         try:
             if len(group) == 1 and group[0].is_atomic:
                 group[0].value = self._execute(group[0])
@@ -517,19 +543,23 @@ class Journal:
 
     def _execute_all(self, group: list[JournalTask[Any]]) -> None:
         """Execute tasks without savepoints, those of one sink together. If one fails, start over with savepoints."""
-        tasks: list[JournalTask[Any]] = []
+        running: list[JournalTask[Any]] = []
         try:
-            for tasks in _by_sink(group):
-                value = self._execute(*tasks)
-                for task in tasks:
+            for running in _by_sink(group):
+                value = self._execute(*running)
+                for task in running:
                     task.value = value
                     task.error = None
         except Exception as error:  # noqa: BLE001  # handed to the submitter
             failure = self._task_error(error)
         else:
             return
+        self._repeat_with_savepoints(group, failed_tasks=running, failure=failure)
 
-        failed_tasks = tasks
+    def _repeat_with_savepoints(
+        self, group: list[JournalTask[Any]], failed_tasks: list[JournalTask[Any]], failure: Exception
+    ) -> None:
+        """Restart the transaction, and execute each task separately, so that a failure undoes only its own writes."""
         self.connection.execute("ROLLBACK")
         self.connection.execute("BEGIN IMMEDIATE")
         self._new_losses = []
@@ -569,6 +599,8 @@ class Journal:
         if not self.connection.in_transaction or _primary_error_code(error) in _TRANSACTION_ERRORS:
             raise error
         return self._explained(error)
+
+    # -- reporting results ---------------------------------------------------------------------------------------------
 
     def report_results(self, group: list[JournalTask[Any]]) -> None:
         """Report the outcome of each task of a group, and the losses that these tasks have found."""
@@ -669,10 +701,10 @@ class JournalCopy:
         self.ready.set()
         self._ended.set()
 
-    def hold(self) -> None:
-        """Block the journal's thread until ``release``, but at most for ``HOLD_S``."""
+    def pause_until_released(self) -> None:
+        """Block the journal's thread until ``release``, but at most for ``MAX_COPY_PAUSE_S``."""
         if self._holds and self._error is None:
-            was_released = self._released.wait(HOLD_S)
+            was_released = self._released.wait(MAX_COPY_PAUSE_S)
             if not was_released:
                 self._holds = False
 

@@ -8,6 +8,9 @@ forms:
 
 In both forms, an entry of ``batch.options`` applies from the list index ``at`` until the next entry. The ``after``
 field of a span or record is the number of the preceding message, by which the receiver detects a gap.
+
+A *sealed* message is encrypted end to end, and has ``SEALED`` added to its message type. A span has an ``origin`` if
+one node delivers it on behalf of another. Its *proof* is then the signature of that original sender.
 """
 
 from __future__ import annotations
@@ -84,6 +87,8 @@ def spans_of(
 
     Messages that were sent together differ only in their numbers, senders, ids and payloads. The mesh's policy either
     allows or refuses all messages of a span, so that refused messages can become dead letters at once.
+
+    ``node_id`` has sent the batch, and ``is_own`` says whether that is this node itself.
     """
     if batch.messages:
         yield from _join_records(batch, node_id, wall_ms, may_send, is_own=is_own)
@@ -95,6 +100,7 @@ def spans_of(
         if stored.first == stored.last or _may_share_row(stored, may_send):
             yield stored, span.after
         else:
+            # Take the span apart, and join its messages again as far as that is allowed.
             alone = replace(batch, spans=[span], options=[replace(options, at=0)])
             yield from _join_records(as_records(alone), node_id, wall_ms, may_send, is_own=is_own)
 
@@ -136,21 +142,26 @@ def stored_span(
 
 
 def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
-    """Whether ``_join_records`` would keep these messages together."""
+    """Whether a received span of several messages can be stored whole."""
+    # Trace headers and a count of attempts describe a single message. A proof is a header too, but covers a whole span.
     is_traced = span.trace is not None and not has_proof(span)
     if is_traced or span.earlier_attempts:
         return False
-    if span.payload_bytes + RECORD_BYTES * (span.last - span.first) > SPAN_BYTES:
+    size = span.payload_bytes + RECORD_BYTES * (span.last - span.first)
+    if size > SPAN_BYTES:
         return False
+
     senders = span.senders
     has_one_sender = senders.count(senders[0]) == len(senders)
     if has_one_sender:
         return True
-    if span.message_type >= SEALED or span.origin:
+    is_sealed = span.message_type >= SEALED
+    if is_sealed or span.origin:
         return False
     # The span has several senders. It stays whole only if the policy refuses all of them, or none.
     refused = [
-        may_send(span.from_node, sender, span.to_agent, span.group, False) is False for sender in dict.fromkeys(senders)
+        may_send(span.from_node, sender, span.to_agent, span.group, is_sealed) is False
+        for sender in dict.fromkeys(senders)
     ]
     return all(refused) or not any(refused)
 
@@ -158,66 +169,64 @@ def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
 def _join_records(
     batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool
 ) -> Iterator[tuple[StoredSpan, int]]:
-    """Join the records of a batch into spans, with the same results as ``spans_of``."""
-    span: StoredSpan | None = None
-    # These describe the span being built: its ``after`` number, its free bytes, its TTL and its latest sender.
-    span_after = room_bytes = ttl_ms = sender = 0
-    is_refused = False
-    ids: list[str] = []
+    """Join the records of a batch into spans. Yields (span, ``after`` number), like ``spans_of``.
+
+    The first record that does not fit into a span begins the next one.
+    """
+    records = batch.messages
+    record_count = len(records)
     options = DEFAULT_OPTIONS
     options_by_index = {entry.at: entry for entry in batch.options}
-    for at, message in enumerate(batch.messages):
-        number = message.number
-        after = message.after
-        payload = message.payload
-        # A record joins the current span if it has the next number, fits, has the same header, and gets the same
-        # decision from the policy.
-        can_join = False
-        if span is not None:
-            is_next = after == span.last == number - 1
-            can_join = is_next and at not in options_by_index and room_bytes >= len(payload)
-            can_join = can_join and (
-                message.to_agent == span.to_agent
-                and message.timestamp == span.timestamp_ms
-                and message.ttl_ms == ttl_ms
-                and message.priority == span.priority
-                and message.message_type == span.message_type
-                and trace_of(message) is None
+    at = 0
+    while at < record_count:
+        first = records[at]
+        options = options_by_index.get(at, options)
+        span = stored_span(batch, _as_span(first), options, node_id, wall_ms, is_own=is_own)
+        is_sealed = first.message_type >= SEALED
+        is_refused = may_send(span.sender_node, first.from_agent, span.to_agent, span.group, is_sealed) is False
+        ids = [first.message_id]
+        room_bytes = SPAN_BYTES - len(first.payload) - RECORD_BYTES
+        at += 1
+
+        # Extend the span with the following records, at most until the options change.
+        while at < record_count and at not in options_by_index:
+            record = records[at]
+            is_next = record.after == span.last == record.number - 1
+            if not is_next or len(record.payload) > room_bytes:
+                break
+            has_same_header = (
+                record.to_agent == first.to_agent
+                and record.timestamp == first.timestamp
+                and record.ttl_ms == first.ttl_ms
+                and record.priority == first.priority
+                and record.message_type == first.message_type
+                and trace_of(record) is None
                 and span.trace is None
-                and message.group == span.group
-                and message.is_reassignable == span.is_reassignable
+                and record.group == first.group
+                and record.is_reassignable == first.is_reassignable
             )
-            if can_join and message.from_agent != sender:
-                needs_one_sender = span.message_type >= SEALED or span.origin
-                if needs_one_sender:
-                    can_join = False
-                else:
-                    is_sender_refused = may_send(node_id, message.from_agent, span.to_agent, span.group, False) is False
-                    can_join = is_sender_refused == is_refused
+            if not has_same_header:
+                break
+            # Another sender may join only an ordinary span, and only if the policy treats it like the first sender.
+            if record.from_agent != span.senders[-1]:
+                if is_sealed or span.origin:
+                    break
+                is_sender_refused = may_send(node_id, record.from_agent, span.to_agent, span.group, is_sealed) is False
+                if is_sender_refused != is_refused:
+                    break
 
-        if span is not None and can_join:
-            span.last = number
-            span.senders.append(message.from_agent)
-            span.payloads.append(payload)  # type: ignore[union-attr]  # the span was made with a list
-        else:
-            if span is not None:
-                yield from _with_ids(span, ids, span_after)
-            span_after = after
-            ttl_ms = message.ttl_ms
-            room_bytes = SPAN_BYTES
-            ids = []
-            is_sealed = message.message_type >= SEALED
-            options = options_by_index.get(at, options)
-            span = stored_span(batch, _as_span(message), options, node_id, wall_ms, is_own=is_own)
-            is_refused = may_send(span.sender_node, message.from_agent, span.to_agent, span.group, is_sealed) is False
-        sender = message.from_agent
-        ids.append(message.message_id)
-        room_bytes -= len(payload) + RECORD_BYTES
-    if span is not None:
-        yield from _with_ids(span, ids, span_after)
+            span.last = record.number
+            span.senders.append(record.from_agent)
+            span.payloads.append(record.payload)  # type: ignore[union-attr]  # the span was made with a list
+            ids.append(record.message_id)
+            room_bytes -= len(record.payload) + RECORD_BYTES
+            at += 1
+        yield from _split_unless_ids_are_consecutive(span, ids, first.after)
 
 
-def _with_ids(span: StoredSpan, ids: list[str], span_after: int) -> Iterator[tuple[StoredSpan, int]]:
+def _split_unless_ids_are_consecutive(
+    span: StoredSpan, ids: list[str], span_after: int
+) -> Iterator[tuple[StoredSpan, int]]:
     """Yield the span whole if its messages have consecutive ids, and otherwise one span per message.
 
     Messages that were reassigned from another agent may not have consecutive ids.

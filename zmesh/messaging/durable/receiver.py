@@ -1,7 +1,7 @@
 """Durable messages at their receiver: committed to the journal, acknowledged, and delivered until a handler succeeds.
 
 The path of a batch is ``DurableInbox.receive``, the ``Deduplicator``, ``_committed`` after the fsync, and then
-``dispatch.py``. The handler's outcomes come back through ``_advance``.
+``dispatch.py``. The handler's outcomes come back through ``_on_handler_progress``.
 
 A *sequence* is the numbered messages from one sender's journal to one agent at one priority, and a *span* is a run of
 consecutive ones. A *producer* is the process of the sender that numbered a message. A message has *ended* when it needs
@@ -69,7 +69,8 @@ FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
-# For each span of a batch: its sequence, and the result of ``DurableReceiver.first_new``.
+# For each span of a batch, this has its sequence, and the number from which its messages are new. None in place of the
+# number means that earlier messages are missing.
 Checked = list[tuple[SequenceKey, int | None]]
 
 
@@ -194,7 +195,12 @@ class DurableInbox:
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
         is_ephemeral: bool,
     ) -> None:
-        """Load the inbox from the journal, which blocks. ``on_room`` is called when ``held_bytes`` has decreased."""
+        """Load the inbox from the journal, which blocks.
+
+        A message becomes a dead letter after ``attempts`` failures. A handler is cancelled if it reports no progress
+        for ``silence_s``. ``on_room`` is called when ``held_bytes`` has decreased. ``take_over(span, agent_id)`` stores
+        messages in this node's outbox, for another receiver.
+        """
         self._runtime = runtime
         self._locator = locator
         self._acks = acks
@@ -203,7 +209,7 @@ class DurableInbox:
         self._take_over = take_over
         self._signer = signer
         # Maps a sequence to its row that waits for earlier messages, which have taken another path.
-        self._overtaking: dict[SequenceKey, int] = {}
+        self._held_back_rows: dict[SequenceKey, int] = {}
         self._span_ended = asyncio.Event()
         self._max_attempts = attempts
         self.table = InboxTable(journal)
@@ -216,7 +222,7 @@ class DurableInbox:
         self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
         self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
         self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
-        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._advance, silence_s)
+        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, silence_s)
         self.work = ReceivedWork(
             runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
         )
@@ -248,11 +254,13 @@ class DurableInbox:
         self._apply(self.machine.restore(now, self.table.last_numbers, restored))
 
     def _restore(self, stored: StoredSpan, now: float) -> list[ReceivedSpan]:
+        """Track a row that was read from the journal, and return its parts that have not ended."""
         self.spans.add(stored)
         self._acks.senders[stored.journal_id] = stored.from_node
         self.work.track(stored)
         parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
         unended = [part for part in parts if part.attempts != ENDED]
+        # Each message that has ended is a part by itself, so this difference counts messages.
         stored.ended_behind = len(parts) - len(unended)
         self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
         return unended
@@ -269,7 +277,7 @@ class DurableInbox:
     def flush(self) -> None:
         """Write everything, because the node is leaving. Attempts that the shutdown interrupted are not counted."""
         for stored, number, attempt in self._interrupted():
-            self._updates.count(stored, number, attempt - 1)
+            self._updates.record_attempt(stored, number, attempt - 1)
         self._updates.flush()
 
     def _interrupted(self) -> Iterator[tuple[StoredSpan, int, int]]:
@@ -343,7 +351,11 @@ class DurableInbox:
         self._apply(deliveries)
 
     def _expire_if_refused(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
-        """Expire a refused span immediately, so that it does not take up space while waiting for its agent."""
+        """Have a span removed at once if the policy refuses it, so that it takes no space while its agent is absent.
+
+        The state machine removes an expired span without waiting for the agent, so the span is marked as expired.
+        ``_delete`` then finds it in ``_refused_on_arrival``, and reports the real reason.
+        """
         if self._runtime.access.enforced is None:
             return span
         part, may_send = self._policy_decision(span)
@@ -429,6 +441,10 @@ class DurableInbox:
     # -- delivering to handlers ----------------------------------------------------------------------------------------
 
     def _deliver(self, effect: DeliverSpan) -> None:
+        """Give a span to its handler, unless it must first wait, or must not be handled here.
+
+        If the policy treats the span's senders differently, only its leading ``part`` is processed now.
+        """
         stored = self.spans.by_row[effect.span.row]
         part, may_send = self._policy_decision(effect.span)
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
@@ -437,7 +453,7 @@ class DurableInbox:
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
         elif not may_send:  # The policy may have changed while the messages waited.
             self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
-        elif self.spans.overtaken_by(stored):
+        elif self.spans.earlier_on_other_paths(stored):
             self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
         elif must_wait_for_journal:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
@@ -457,42 +473,45 @@ class DurableInbox:
         else:
             self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
 
-    async def _deliver_in_order(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
-        """Deliver a span after the earlier messages of its sender that have arrived through another journal.
+    async def _deliver_in_order(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+        """Hold a span back until its sender's earlier messages have ended, and then deliver its ``allowed`` part.
 
-        This happens when an ephemeral sender changes its server. An earlier span is not waited for if it is itself
-        queued behind a span that waits in this method, because the waits could then form a cycle.
+        An ephemeral sender has a permanent node deliver its messages. If it switches from node A to node B, they arrive
+        here in two sequences, and those from B must not overtake those from A.
         """
         sequence = effect.span.sequence
 
         def must_wait_for(earlier: StoredSpan) -> bool:
-            waiting_row = self._overtaking.get(sequence._replace(journal_id=earlier.journal_id))
-            return waiting_row is None or waiting_row == earlier.row
+            # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
+            held_back_row = self._held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
+            is_stuck = held_back_row is not None and held_back_row != earlier.row
+            return not is_stuck
 
-        self._overtaking[sequence] = stored.row
-        while any(map(must_wait_for, self.spans.overtaken_by(stored))):
+        self._held_back_rows[sequence] = stored.row
+        while any(map(must_wait_for, self.spans.earlier_on_other_paths(stored))):
             self._span_ended.clear()
             await self._span_ended.wait()
-        del self._overtaking[sequence]
+        del self._held_back_rows[sequence]
         if not self._is_leaving:
-            await self._count_and_deliver(effect, counted, stored)
+            await self._count_and_deliver(effect, allowed, stored)
 
-    async def _count_and_deliver(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
-        """The slow path: commit the attempt and read the payloads before the handler starts."""
+    async def _count_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+        """Deliver the ``allowed`` part of a span on the slow path: first commit the attempt, and read the payloads."""
         span = effect.span
         if self._has_ended_at_last_attempt:
             # Delete the finished message first, or it would become a dead letter if this span killed the process.
-            await self._updates.written()
+            await self._updates.wait_until_submitted()
             self._has_ended_at_last_attempt = False
-        self._progress.report_attempts(stored, counted.first, counted.last, effect.attempt)
-        counting = self._updates.count_first(stored, counted, effect.attempt)
+        self._progress.report_attempts(stored, allowed.first, allowed.last, effect.attempt)
+        counting = self._updates.commit_attempt(stored, allowed, effect.attempt)
         _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
 
         # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
         has_copy = stored.is_reassignable or self._progress.is_ephemeral
         if effect.must_count_first and has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
-        part, may_send = self._policy_decision(counted)
+
+        part, may_send = self._policy_decision(allowed)
         if not may_send:  # The policy has changed meanwhile.
             self._refuse_or_retry(span, part, may_send)
         elif is_intact:
@@ -514,8 +533,12 @@ class DurableInbox:
                 return
         self._dispatcher.dispatch(dispatched)
 
-    def _advance(self, dispatched: DispatchedSpan) -> None:
-        """Process the progress of messages that were given to a handler."""
+    def _on_handler_progress(self, dispatched: DispatchedSpan) -> None:
+        """Tell the state machine which messages a handler has finished or failed, and count its next attempt.
+
+        The handler has finished all messages before ``dispatched.next``. The state machine already knows of those
+        before ``dispatched.reported``.
+        """
         now = self._runtime.clock()
         span = dispatched.span
         if dispatched.next > dispatched.reported:
@@ -530,23 +553,28 @@ class DurableInbox:
             # The handler has reached a message whose attempt is not counted yet.
             dispatched.counted = dispatched.next
             attempt = dispatched.attempt if dispatched.next == span.first else 1
-            self._updates.count(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
+            self._updates.record_attempt(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
+
+    # -- the access policy ---------------------------------------------------------------------------------------------
 
     def _policy_decision(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
         """Return the longest prefix of a span that gets a single policy decision, and that decision.
 
         The decision is True for allowed, False for refused, and None if it cannot be made yet.
+
+        If the span was delivered on behalf of another node, this also replaces false sender ids with ``NOBODY``.
         """
         stored = self.spans.by_row[span.row]
         if stored.origin:
-            # The work was taken over from an absent node. Discard sender ids that belong to any other node.
+            # The original node can speak only for its own agents.
             stored.senders = [
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
             ]
         if self._forwarding_refusal(stored):
             return span, False
+
         senders = stored.senders[span.first - stored.first : 1 + span.last - stored.first]
         node_id = stored.sender_node
         certificate = certificate_of(stored)
@@ -641,15 +669,15 @@ class DurableInbox:
                 self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
 
         # The row, and the memory of its payloads, are released only when all its messages have ended.
-        is_over = stored.end(span.first, span.last)
+        is_row_finished = stored.end(span.first, span.last)
         self.held_bytes -= MESSAGE_BYTES * span.length
-        if is_over:
+        if is_row_finished:
             self.spans.remove(stored)
-            if self._overtaking:
+            if self._held_back_rows:
                 self._span_ended.set()
             self.held_bytes -= stored.payload_bytes
             self._on_room()
-        self._updates.ended(stored, span, failure, is_over=is_over)
+        self._updates.record_ended(stored, span, failure, is_row_finished=is_row_finished)
 
         if stored.is_reassignable or self._progress.is_ephemeral:
             if failure is not None:
@@ -694,7 +722,7 @@ class DurableInbox:
 
     async def dead_letters(self) -> list[DeadLetter]:
         """All dead letters, the oldest first. Raises ``JournalError``."""
-        await self._updates.written()
+        await self._updates.wait_until_submitted()
         return await self.written_dead_letters()
 
     async def written_dead_letters(self) -> list[DeadLetter]:
@@ -703,7 +731,7 @@ class DurableInbox:
 
     async def replay(self, letters: list[int]) -> int:
         """Give dead letters to handlers again, with no attempt counted. Returns how many there were."""
-        await self._updates.written()
+        await self._updates.wait_until_submitted()
         found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now = self._runtime.clock()
         spans = [span for stored in found for span in self._restore(stored, now)]
@@ -713,17 +741,17 @@ class DurableInbox:
 
     async def letters(self, letters: list[int]) -> list[StoredSpan]:
         """These dead letters with their payloads, except those that are gone."""
-        await self._updates.written()
+        await self._updates.wait_until_submitted()
         return await wait_for_callback(lambda done: self.table.letters(letters, done))
 
     async def purge(self, letters: list[int] | None) -> int:
         """Delete these dead letters, or all. Returns how many there were."""
-        await self._updates.written()
+        await self._updates.wait_until_submitted()
         if self.reporter is not None:
             chosen = set(letters or ())
-            for each in await self.written_dead_letters():
-                if letters is None or each.letter in chosen:
-                    self.reporter.resolve(each.message.journal_id, key_of_entry(each.message))
+            for listed in await self.written_dead_letters():
+                if letters is None or listed.letter in chosen:
+                    self.reporter.resolve(listed.message.journal_id, key_of_entry(listed.message))
         return await wait_for_callback(lambda done: self.table.purge(letters, done))
 
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------

@@ -1,14 +1,19 @@
 """Determines who gets a durable message: the members of a group, one of each of its queues, or one with a capability.
 
-``Recipients`` stores in the journal who is in the groups that this node publishes to durably, so that absent members
-get their copies later. It also chooses who takes over the work of a lost agent. Members are known by their agent ids. A
-node that publishes durably asks the others once which of their agents are in groups, and is then notified of each
-change (docs/design/04-durable-messages.md). The durable queue groups of typed topics are in the ``GroupDirectory``
-instead, and their members are not stored.
+A *group* is a topic, and its *members* are the agents that have joined it. A *queue* is a set of members of which only
+one gets each message. For example, if agents 1 and 2 are in a group, and agents 3 and 4 are in one of its queues, a
+durable message is stored as three *copies*: one for agent 1, one for agent 2, and one for either 3 or 4.
 
-A *queue* is a set of a group's members, only one of which gets each message. A *typed subscriber* is the agent behind a
-subscription to a typed topic. Many methods of ``Recipients`` implement ``AgentLocator``, and are documented in
-``locator.py``.
+Absent receivers need their copies too. The publisher knows them from two sources
+(docs/design/04-durable-messages.md):
+
+- Its own list of members, which it stores in its journal. It asks each node once which of its agents are in groups,
+  and is then notified of each change.
+- The mesh's *directory* (``GroupDirectory``), which lists the durable queue groups of typed topics, without their
+  members. A *typed subscriber* is the agent behind a subscription to a typed topic.
+
+A *work item* is a message that any of several agents may handle. An agent is *lasting* if it keeps its id after a
+restart.
 """
 
 from __future__ import annotations
@@ -83,7 +88,7 @@ class PublishPlan(NamedTuple):
 
     choices: list[list[MemberCopy]]  # For each copy, the least busy of these receivers is chosen.
     forbidden: set[MemberCopy]  # The policy does not let the receivers of these copies have them.
-    older: list[str]  # These subscribing nodes do not support durable publishing.
+    older_nodes: list[str]  # These nodes do not support durable publishing, and get an ordinary message instead.
     # The plan is valid for these subscribing nodes and this directory, for ``PLAN_MS``.
     nodes: list[str]
     directory_version: int
@@ -127,6 +132,8 @@ class Recipients:
         self._held = HeldEvents(plane.runtime, directory, durable)
         self._agents = agents
         self._absence_s = absence_s
+
+        # -- as a publisher: the members of groups
         # The keys are (group or pattern, queue). The queue is "" for ordinary members.
         self._members: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}
         # Caches the keys of ``_members`` that match each group.
@@ -137,18 +144,23 @@ class Recipients:
         self._is_preparing = False
         # The key is (publishing agent, topic).
         self._plans: dict[tuple[int, str], PublishPlan] = {}
+
+        # -- as a subscriber: what this node reports about its agents
         # Maps each typed subscriber of this node to its only membership.
-        self._typed: dict[int, ReportedMember] = {}
+        self._typed_subscribers: dict[int, ReportedMember] = {}
         # These members of durable groups are still reported after they are closed, because publishers of earlier
         # versions know a group only by its members.
         self._lasting_members: dict[int, ReportedMember] = {}
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
         self._left: dict[int, dict[str, ReportedMember]] = {}
+        self._listening_publishers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
+
+        # -- the nodes that were asked for their members
         self._asked: dict[str, _MembersQuery] = {}
         self._all_asked_at = -1  # The member table had this version at the last ``ask_earlier_nodes``.
-        self._listening_publishers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
         self._outdated: dict[str, None] = {}  # These nodes must be asked again, because the policy has changed.
+
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
         plane.dispatcher.register_control(MembersReport, self._receive_members)
@@ -172,7 +184,7 @@ class Recipients:
         await self._load()
         await self._directory.learn()
 
-    # -- the mesh, for durable messages --------------------------------------------------------------------------------
+    # -- ``AgentLocator``, whose methods are documented in ``locator.py`` ----------------------------------------------
 
     def home_of(self, agent_id: int) -> str | None:
         return self._runtime.node_id if agent_id in self._agents else self._registry.home_of(agent_id)
@@ -205,6 +217,7 @@ class Recipients:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
     def supports_reassignment(self, node_id: str) -> bool:
+        # A record has no flag for this feature, so the flag for policies stands in for it.
         return self._registry.table.supports_policies(node_id)
 
     def supports_spans(self, node_id: str) -> bool:
@@ -216,6 +229,7 @@ class Recipients:
         return node is not None and node.record.is_revision_8
 
     def lacks_producer_ids(self, agent_id: int) -> bool:
+        # Versions up to 0.3.0 have no producer ids. They are recognized by a field that their records lack.
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
 
@@ -273,7 +287,7 @@ class Recipients:
         for heir in (*versions, *self._directory.table.split_off(queue)):
             key = heir.pattern, queue.name
             # Prefer the members that are ready, and fall back to any that is present.
-            for members in (self._ready_members(key), self._members_to_serve(key)):
+            for members in (self._ready_members(key), self._refreshed_members(key)):
                 present = (member for member in members if self.reachability(member) is Reachability.PRESENT)
                 allowed = tuple(member for member in present if self.may_hear(member, *key))
                 if allowed:
@@ -281,7 +295,7 @@ class Recipients:
                     break
         return heirs
 
-    def _available(self, queue: GroupQueue, topic: str, published_ms: int, from_agent: int) -> list[int]:
+    def _available_members(self, queue: GroupQueue, topic: str, published_ms: int, from_agent: int) -> list[int]:
         """The members that can take an event of a queue now."""
         heir = heir_of(self.heirs(queue), topic, published_ms)
         return [member for member in heir.members if member != from_agent] if heir else []
@@ -293,27 +307,24 @@ class Recipients:
         return [member for member in others if self.may_forward(work, member)]
 
     def has_other_pattern(self, received: StoredSpan) -> bool:
-        typed = self._typed.get(received.to_agent)
+        typed = self._typed_subscribers.get(received.to_agent)
         if typed is None or not is_queue(received.target):
             return False
         return not matches(typed.group, received.group)
 
     def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
-        if not isinstance(target, GroupQueue) or self._members_to_serve((target.pattern, target.name)):
+        if not isinstance(target, GroupQueue) or self._refreshed_members((target.pattern, target.name)):
             return None
         return self._directory.table.ending_of(target, topic)
 
     def workers(self, work: StoredSpan) -> list[int]:
         target = decode_target(work.target)
         if isinstance(target, GroupQueue):
-            members = self._available(target, work.group, work.timestamp_ms, work.senders[0])
+            members = self._available_members(target, work.group, work.timestamp_ms, work.senders[0])
             # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
-            stored = self._members.get((target.pattern, target.name), ())
-            return [
-                member
-                for member in members
-                if member not in stored or member in self._ready_members((target.pattern, target.name))
-            ]
+            key = target.pattern, target.name
+            stored = self._members.get(key, ())
+            return [member for member in members if member not in stored or member in self._ready_members(key)]
         found: list[int] = []
         with suppress(UnknownAgent):
             capable = self._registry.capable(target.name)
@@ -363,15 +374,15 @@ class Recipients:
         for candidates in plan.choices:
             chosen = candidates[0] if len(candidates) == 1 else min(candidates, key=self._work_of)
             copies[chosen] = data
-        older = plan.older
+        older_nodes = plan.older_nodes
         if options.is_sealed:
-            listed = list(filter(self._registry.incarnation_of, older))
-            check_sealable(group, has_queues=any(copy.target for copy in copies), older=listed)
-            copies = dict(self._sealed(from_agent, group, copies, data))
-            older = []
+            running_older_nodes = list(filter(self._registry.incarnation_of, older_nodes))
+            check_sealable(group, has_queues=any(copy.target for copy in copies), older=running_older_nodes)
+            copies = dict(self._seal_copies(from_agent, group, copies, data))
+            older_nodes = []
         unsent = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
         copies = {copy: content for copy, content in copies.items() if copy not in unsent}
-        if not (copies or older):
+        if not (copies or older_nodes):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
@@ -383,6 +394,7 @@ class Recipients:
         commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
         count = len(commits)
         if options.encoding is not Encoding.BYTES and not options.is_sealed:  # Only typed topics have durable groups.
+            # In a partition, one more copy is *held* for the groups that this node cannot know yet.
             held = self._held.copy_for_later(from_agent, group, (*copies, *unsent), len(data))
             if held:
                 commits.append(publish(held, data))
@@ -395,13 +407,13 @@ class Recipients:
         receipts: list[Receipt] = results[:count]
         message_id = receipts[0].message_id if receipts else f"{group}:earlier"
         receipt = Receipt(GroupDelivery(receipts), 0, message_id)
-        if older:
+        if older_nodes:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
         else:
             self._groups.publisher.count_durable(from_agent, group, len(data))
         return receipt
 
-    def _sealed(
+    def _seal_copies(
         self, from_agent: int, group: str, copies: Iterable[MemberCopy], data: bytes
     ) -> Iterator[tuple[MemberCopy, bytes]]:
         """Yield each copy, sealed for its member's node. A copy for a forgotten or revoked node is recorded as lost."""
@@ -442,7 +454,9 @@ class Recipients:
     async def _make_plan(self, from_agent: int, group: str, nodes: list[str]) -> PublishPlan:
         """Find the receivers of a topic. Waits for other nodes' answers."""
         await self._load()
-        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._homes(group))))
+        await self._wait_for_members(
+            dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._nodes_of_stored_members(group)))
+        )
         await self._directory.learn()
         choices = list(self._choices(from_agent, group))
         if len(self._plans) >= MAX_MEMBERS:
@@ -451,7 +465,7 @@ class Recipients:
         plan = self._plans[from_agent, group] = PublishPlan(
             choices,
             forbidden={copy for copy in candidates if not self.may_hear(copy.to_agent, group, copy.target)},
-            older=[node_id for node_id in nodes if not self._reports_members(node_id)],
+            older_nodes=[node_id for node_id in nodes if not self._reports_members(node_id)],
             nodes=nodes,
             directory_version=self._directory.table.version,
             made_ms=self._runtime.wall_ms(),
@@ -460,30 +474,30 @@ class Recipients:
 
     def _choices(self, from_agent: int, group: str) -> Iterator[list[MemberCopy]]:
         """Yield the possible receivers of each copy."""
-        keys = self._keys_of(group)
+        keys = self._keys_matching(group)
         # Each member outside a queue gets a copy of its own.
         members: dict[int, StoredGroupMember] = {}
         for pattern, queue_name in keys:
             if not queue_name:
-                members |= self._members_to_serve((pattern, queue_name))
+                members |= self._refreshed_members((pattern, queue_name))
         members.pop(from_agent, None)
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
             yield [MemberCopy(agent_id, int(wait_s * MS_PER_S))]
 
         # Each queue gets one copy.
-        served = [(pattern, name) for pattern, name in keys if name and self._members_to_serve((pattern, name))]
+        served = [(pattern, name) for pattern, name in keys if name and self._refreshed_members((pattern, name))]
         now_ms = self._runtime.wall_ms()
         for queue in self._directory.table.targets(group, served, now_ms):
             target = encode_target(queue)
             key = queue.pattern, queue.name
-            receivers = self._available(queue, group, now_ms, from_agent)
+            receivers = self._available_members(queue, group, now_ms, from_agent)
             if receivers:
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
                 continue
             # No member can take the event now. If the group is durable, or has a member that may receive the event
             # later, the copy waits in the queue's backlog.
-            away = [member for member in self._members_to_serve(key) if member != from_agent]
+            away = [member for member in self._refreshed_members(key) if member != from_agent]
             if key in self._directory.table.records or any(self.may_hear(member, group, target) for member in away):
                 yield [MemberCopy(address_of(target), target=target)]
             elif away:  # The policy forbids them all, which ``publish`` reports.
@@ -516,6 +530,7 @@ class Recipients:
             self._update_members(self._own_members())
 
     def _own_members(self) -> Iterator[ReportedMember]:
+        """Yield what to report about this node's agents: departures, durable subscriptions, groups and queues."""
         for left in self._left.values():
             yield from left.values()
         for kept in self._lasting_members.values():
@@ -524,12 +539,12 @@ class Recipients:
                 yield kept
         for group, agent_id in self._groups.memberships.all():
             if agent_id in self._agents:
-                yield self._typed.get(agent_id) or ReportedMember(
+                yield self._typed_subscribers.get(agent_id) or ReportedMember(
                     group, agent_id, "", self._agents[agent_id].is_lasting
                 )
         for agent_id, agent in self._agents.items():
             for group, queue in agent.queues.items():
-                yield self._typed.get(agent_id) or ReportedMember(group, agent_id, queue, agent.is_lasting)
+                yield self._typed_subscribers.get(agent_id) or ReportedMember(group, agent_id, queue, agent.is_lasting)
 
     def _nodes_of_queues(self, group: str) -> Iterator[str]:
         """The nodes with members of the group's queues. Also records the members on nodes of earlier versions."""
@@ -539,11 +554,14 @@ class Recipients:
                 if not self._reports_members(node_id):
                     self._update_members([ReportedMember(pattern, agent_id, queue)])
 
-    def _homes(self, group: str) -> Iterator[str]:
+    def _nodes_of_stored_members(self, group: str) -> Iterator[str]:
         """The nodes of the stored members, which may have left the group while this node was down."""
-        return filter(None, (self.home_of(member) for key in self._keys_of(group) for member in self._members[key]))
+        return filter(
+            None, (self.home_of(member) for key in self._keys_matching(group) for member in self._members[key])
+        )
 
-    def _keys_of(self, group: str) -> list[tuple[str, str]]:
+    def _keys_matching(self, group: str) -> list[tuple[str, str]]:
+        """Return the (pattern, queue) keys of ``_members`` that match a group."""
         found = self._matching.get(group)
         if found is None:
             if len(self._matching) >= MAX_MEMBERS:
@@ -552,8 +570,11 @@ class Recipients:
             self._matching[group] = found
         return found
 
-    def _members_to_serve(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
-        """The members that get copies: those that are present, and those that have not been absent for too long."""
+    def _refreshed_members(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
+        """Bring a stored list of members up to date, and return it.
+
+        Members that are gone for good are removed. For present ones, ``seen_ms`` is renewed from time to time.
+        """
         members = self._members.get(key, {})
         if not members:
             return members
@@ -565,10 +586,11 @@ class Recipients:
             reachability = self.reachability(agent_id)
             age_ms = now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
-                if age_ms > SEEN_MS or member.seen_ms < ended_ms <= now_ms:
-                    self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
+                has_outlived_group = member.seen_ms < ended_ms <= now_ms
+                if age_ms > SEEN_MS or has_outlived_group:
+                    self._store_member(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
             elif self._is_gone_for_good(member, age_ms, ended_ms):
-                self._remove(key, agent_id)
+                self._remove_member(key, agent_id)
         return self._members.get(key, {})
 
     def _is_gone_for_good(self, member: StoredGroupMember, absent_ms: int, group_ended_ms: int) -> bool:
@@ -592,29 +614,40 @@ class Recipients:
         self._plans.clear()
         now_ms = self._runtime.wall_ms()
         for member in reported:
-            key = member.group, member.queue
-            # An exclusive member is in this group only. If the group is in the directory, its members are not stored at
-            # all.
             if member.is_exclusive:
-                for other in [other for other in self._members if other != key or member.is_in_directory]:
-                    self._remove(other, member.agent_id)
-            if member.is_in_directory:
-                continue
-            is_stored = key in self._members and member.agent_id in self._members[key]
-            if not member.is_present or not is_stored:
-                for other in [(group, queue) for group, queue in self._members if group == member.group]:
-                    self._remove(other, member.agent_id)  # An agent is in a group directly, or through one queue.
-                if member.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
-                    self._put(key, StoredGroupMember(member.agent_id, now_ms, member.has_fixed_id))
+                self._remove_from_other_groups(member)
+            # The members of the directory's groups are not stored.
+            if not member.is_in_directory:
+                self._update_membership(member, now_ms)
 
-    def _put(self, key: tuple[str, str], member: StoredGroupMember) -> None:
+    def _remove_from_other_groups(self, member: ReportedMember) -> None:
+        """Forget the earlier memberships of an agent that is now in only one group, as a typed subscriber is."""
+        key_to_keep = None if member.is_in_directory else (member.group, member.queue)
+        for key in list(self._members):
+            if key != key_to_keep:
+                self._remove_member(key, member.agent_id)
+
+    def _update_membership(self, member: ReportedMember, now_ms: int) -> None:
+        """Record that an agent has joined or left one group."""
+        key = member.group, member.queue
+        is_stored = key in self._members and member.agent_id in self._members[key]
+        if member.is_present and is_stored:
+            return
+        # An agent is in a group either directly or through one queue, so joining also ends its previous membership.
+        for group, queue in list(self._members):
+            if group == member.group:
+                self._remove_member((group, queue), member.agent_id)
+        if member.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
+            self._store_member(key, StoredGroupMember(member.agent_id, now_ms, member.has_fixed_id))
+
+    def _store_member(self, key: tuple[str, str], member: StoredGroupMember) -> None:
         if key not in self._members:
             self._members[key] = {}
             self._matching.clear()
         self._members[key][member.agent_id] = member
         self._durable.store_members(key, self._members[key].values())
 
-    def _remove(self, key: tuple[str, str], agent_id: int) -> None:
+    def _remove_member(self, key: tuple[str, str], agent_id: int) -> None:
         members = self._members[key]
         if agent_id not in members:
             return
@@ -690,9 +723,9 @@ class Recipients:
     # -- members on this node ------------------------------------------------------------------------------------------
 
     def _receive_question(self, outbox: Outbox, _: AskMembers) -> None:
-        self._listening_publishers = {asker: None for asker in self._listening_publishers if asker.closed is None} | {
-            outbox: None
-        }
+        """Send a publisher this node's members, and remember to notify it of changes."""
+        self._listening_publishers = {asker: None for asker in self._listening_publishers if asker.closed is None}
+        self._listening_publishers[outbox] = None
         members = list(self._own_members())
         for at in range(0, max(1, len(members)), MAX_REPORTED_MEMBERS):
             end = at + MAX_REPORTED_MEMBERS
@@ -701,24 +734,31 @@ class Recipients:
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
         member = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
-        typed = self._typed.get(agent.agent_id)
+        typed = self._typed_subscribers.get(agent.agent_id)
         is_own_group = typed is not None and (typed.group, typed.queue) == (member.group, member.queue)
-        if is_present != is_own_group:
-            # A typed subscriber joins another group, or leaves its own: the program has taken over its memberships.
-            self._typed.pop(agent.agent_id, None)
+        joins_other_group = is_present and not is_own_group
+        leaves_own_group = is_own_group and not is_present
+        if joins_other_group or leaves_own_group:
+            # The program manages this agent's groups by hand, so it does not count as a typed subscriber any more.
+            self._typed_subscribers.pop(agent.agent_id, None)
         elif typed is not None and is_present:
             member = typed
 
-        # Remember a departure for the publishers that miss this announcement.
         self._left.get(agent.agent_id, {}).pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:
-            left = self._left.setdefault(agent.agent_id, {})
-            left[group] = member
-            if len(left) > MAX_LEFT_GROUPS:
-                del left[next(iter(left))]
-
+            self._remember_departure(member)
         if self._is_loaded:
             self._update_members([member])
+        await self._notify_publishers(member)
+
+    def _remember_departure(self, member: ReportedMember) -> None:
+        """Keep the report that an agent has left a group, for the publishers that miss its announcement."""
+        left = self._left.setdefault(member.agent_id, {})
+        left[member.group] = member
+        if len(left) > MAX_LEFT_GROUPS:
+            del left[next(iter(left))]
+
+    async def _notify_publishers(self, member: ReportedMember) -> None:
         askers = [asker for asker in self._listening_publishers if asker.closed is None]
         for asker in askers:
             asker.send_control(MembersReport([member], is_last=False))
@@ -740,7 +780,7 @@ class Recipients:
         key = group, queue
         self._lasting_members.pop(agent_id, None)
         # The agent's stored events may be delivered during the following waits, so its pattern must be known now.
-        self._typed[agent_id] = ReportedMember(group, agent_id, queue, agent.is_lasting)
+        self._typed_subscribers[agent_id] = ReportedMember(group, agent_id, queue, agent.is_lasting)
         is_in_directory = False
         if agent.is_lasting:
             self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)
@@ -748,7 +788,7 @@ class Recipients:
         member = ReportedMember(
             group, agent_id, queue, agent.is_lasting, is_exclusive=True, is_in_directory=is_in_directory
         )
-        self._typed[agent_id] = member
+        self._typed_subscribers[agent_id] = member
         if agent.is_lasting:
             self._lasting_members[agent_id] = member
             # Publishers of earlier versions may still have this agent's id under its former pattern.
@@ -764,7 +804,7 @@ class Recipients:
         """Announce that an agent here, which was closed, has left these groups."""
         # The id may now rejoin on another node, so this node must stop reporting that it has left.
         self._left.pop(agent.agent_id, None)
-        self._typed.pop(agent.agent_id, None)
+        self._typed_subscribers.pop(agent.agent_id, None)
         self._directory.end(agent.agent_id)
         if agent.agent_id in self._lasting_members:
             return

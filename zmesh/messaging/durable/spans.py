@@ -154,6 +154,7 @@ class OutboxSpans:
         if self._gathered is not None:
             self._gathered.append(stored)
             return
+        # The first span after a quiet time is deleted at once. Those that follow are gathered.
         self._gathered = []
         self._loop.call_later(GATHER_S, self.flush)
         self.delete_soon(stored)
@@ -214,7 +215,7 @@ class InboxSpans:
             if not paths:
                 del self._paths[key]
 
-    def overtaken_by(self, stored: StoredSpan) -> list[StoredSpan]:
+    def earlier_on_other_paths(self, stored: StoredSpan) -> list[StoredSpan]:
         """The oldest span on each other path from the same ephemeral node, if it was sent before this span."""
         paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
         if len(paths) < 2:
@@ -287,20 +288,25 @@ class EndedMessages:
         # These spans, keyed by row, have some messages left.
         self.shortened: dict[int, StoredSpan] = {}
         # The attempt counts in these rows are no longer needed.
-        self.counted: list[int] = []
+        self.obsolete_attempts: list[int] = []
         self.new_dead_letters: list[NewDeadLetter] = []
-        self.count = 0
+        self.message_count = 0
 
 
 class InboxUpdates:
     """Collects attempt counts, deletions and dead letters during a tick of the event loop, and writes them at its end.
 
-    Messages that have ended are written in one transaction at a time: the next transaction covers everything that ended
-    in the meantime. A transaction that fails is repeated before the next, which could otherwise delete a message that
-    is not a dead letter yet.
+    A message that has ended passes through two stages:
 
-    Ended messages collect in ``_ended``, which becomes ``_writing`` during its transaction. An idle node writes
-    at once. After a write, it *gathers* changes for ``GATHER_S``, unless they are many or include a dead letter.
+    1. It waits in ``_ended``. An idle node writes it at the end of the tick. After each write, the node *gathers*
+       further changes for ``GATHER_S``, unless they are many or include a dead letter.
+    2. It is in ``_writing`` while its transaction runs.
+
+    Only one such transaction runs at a time, and one that fails is repeated before the next begins. Otherwise a later
+    transaction could delete a row before its failed message has been copied to the dead letters.
+
+    Attempt counts are written separately. They tell the node's next process how often each message has been tried. The
+    special count ``ENDED`` marks a message that has ended while an earlier one of its row has not.
     """
 
     def __init__(
@@ -325,46 +331,52 @@ class InboxUpdates:
         # This many messages have ended, but their deletion is not committed.
         self.uncommitted = 0
 
-    def ended(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts | None, *, is_over: bool) -> None:
-        """Record messages that have ended or become dead letters. ``is_over`` means that their row has none left."""
+    def record_ended(
+        self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts | None, *, is_row_finished: bool
+    ) -> None:
+        """Record that ``span``, which is all or part of the row ``stored``, has ended.
+
+        With a ``failure``, its messages become dead letters. ``is_row_finished`` means that the row has no others left.
+        """
         count = span.length
         self.uncommitted += count
-        self._ended.count += count
-        has_ended_out_of_order = not is_over and span.first > stored.first
+        self._ended.message_count += count
+        has_ended_out_of_order = not is_row_finished and span.first > stored.first
         if has_ended_out_of_order:
             # Their row stays, so mark them for the next process to skip.
             for number in range(span.first, span.last + 1):
-                self.count(stored, number, ENDED)
+                self.record_attempt(stored, number, ENDED)
         else:
-            obsolete = [number for number in stored.attempts if is_over or span.first <= number <= span.last]
+            # The messages leave their row, so their attempt counts can go too.
+            obsolete = [number for number in stored.attempts if is_row_finished or span.first <= number <= span.last]
             for number in obsolete:
                 del stored.attempts[number]
                 self._attempts.pop(stored.row_of(number), None)
-                self._ended.counted.append(stored.row_of(number))
+                self._ended.obsolete_attempts.append(stored.row_of(number))
 
         if failure is not None:
             self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, more=count - 1))
-        if not is_over:
+        if not is_row_finished:
             self._ended.shortened[stored.row] = stored
         elif failure is None or span.last < stored.last:
             # If the row's last message becomes a dead letter, storing that letter already deletes the row. Deleting the
             # row again here could remove the message after a replay has put it back.
             self._ended.spans.append(stored)
-        if self._is_due:
+        if self._must_write_now:
             self._write_soon()
 
     @property
-    def _is_due(self) -> bool:
+    def _must_write_now(self) -> bool:
         """Whether to write the ended messages now, instead of gathering more."""
         if not self._is_gathering:
             return True
-        return self._ended.count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
+        return self._ended.message_count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
 
     def _stop_gathering(self) -> None:
         self._is_gathering = False
         self.write()
 
-    def count(self, stored: StoredSpan, number: int, attempt: int, *, may_wait: bool = False) -> None:
+    def record_attempt(self, stored: StoredSpan, number: int, attempt: int, *, may_wait: bool = False) -> None:
         """Count an attempt: a handler is given the message for the ``attempt``-th time.
 
         With ``may_wait`` a busy node gathers the counts, and writes none for a message that ends meanwhile.
@@ -374,8 +386,8 @@ class InboxUpdates:
         if not (may_wait and self._is_gathering):
             self._write_soon()
 
-    async def count_first(self, stored: StoredSpan, span: ReceivedSpan, attempt: int) -> None:
-        """Like ``count``, for a span, and wait for the commit. Retries while the disk fails."""
+    async def commit_attempt(self, stored: StoredSpan, span: ReceivedSpan, attempt: int) -> None:
+        """Like ``record_attempt``, for a span, and wait for the commit. Retries while the disk fails."""
         stored.attempts |= dict.fromkeys(range(span.first, span.last + 1), attempt)
         attempts = {stored.row_of(number): attempt for number in range(span.first, span.last + 1)}
         for row in attempts:
@@ -392,23 +404,25 @@ class InboxUpdates:
                 return
             await asyncio.sleep(RETRY_S)
 
+    # -- writing to the journal ----------------------------------------------------------------------------------------
+
     def _write_soon(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self.write)
 
-    async def written(self) -> None:
+    async def wait_until_submitted(self) -> None:
         """Return when all ended messages are submitted to the journal, ahead of whatever is submitted next."""
         await self._is_idle.wait()
         self.write(is_urgent=True)
 
     def write(self, *, is_urgent: bool = False) -> None:
-        """Write what was collected."""
+        """Write the attempt counts, and delete the ended messages if that is due. ``is_urgent`` skips the gathering."""
         self._is_scheduled = False
         attempts = self._attempts
         self._attempts = {}
-        can_delete = self._writing is None and self._ended.count > 0
-        must_delete = can_delete and (is_urgent or self._is_due)
+        can_delete = self._writing is None and self._ended.message_count > 0
+        must_delete = can_delete and (is_urgent or self._must_write_now)
         if (attempts or must_delete) and not self._is_gathering:
             self._is_gathering = True
             self._loop.call_later(GATHER_S, self._stop_gathering)
@@ -432,12 +446,12 @@ class InboxUpdates:
         self.table.delete(
             ended.spans,
             shortened=ended.shortened.values(),
-            counted=ended.counted,
+            counted=ended.obsolete_attempts,
             new_dead_letters=ended.new_dead_letters,
-            done=lambda _, error: self.deleted(ended, error),
+            done=lambda _, error: self.finish_deletion(ended, error),
         )
 
-    def deleted(self, ended: EndedMessages, error: Exception | None) -> None:
+    def finish_deletion(self, ended: EndedMessages, error: Exception | None) -> None:
         """Finish a transaction. A failed one is repeated, or the next process would deliver the messages again."""
         if error is not None and not self.is_leaving:
             reason = f"cannot delete handled messages from the journal yet: {error}"
@@ -445,7 +459,7 @@ class InboxUpdates:
             self._loop.call_later(RETRY_S, self._delete_again, ended)
         elif ended is self._writing:
             self._incidents.end(IncidentKind.JOURNAL_FAILED, source="handled messages")
-            self.uncommitted -= ended.count
+            self.uncommitted -= ended.message_count
             self._progress.dead_letters_committed(ended.new_dead_letters)
             self._writing = None
             self._is_idle.set()

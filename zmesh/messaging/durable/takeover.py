@@ -56,8 +56,14 @@ class OrphanedWork:
     This lets a program send work and exit. This node becomes the items' sender, and the items keep their ids. If the
     original sender returns, it reclaims its work before it reassigns any, and so learns that these items are gone.
 
-    The sender of a replayed dead letter no longer has a copy to reassign, so this class also returns such messages to
-    their queue group.
+    A takeover has three steps:
+
+    1. ``handle_timeout`` notices a sequence whose agent or sender is away, and whose work others could do.
+    2. If that lasts for ``UNATTENDED_S``, the sequence is *suspended*, so that its agent starts no further item.
+    3. ``_take_over`` moves the waiting items to the outbox, and resumes the sequence.
+
+    A span is *reassignable* if its sender still has a copy. That is true of work items, except for dead letters that an
+    operator has replayed. Their sender cannot move those, so this class does, even while the sender is running.
     """
 
     def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
@@ -66,7 +72,8 @@ class OrphanedWork:
         self._inbox = inbox
         self._outbox = outbox
         # Records since when each sequence has had work that others could do, while its agent or sender is away.
-        self._since: dict[SequenceKey, float] = {}
+        self._orphaned_since: dict[SequenceKey, float] = {}
+        # These sequences are being taken over.
         self._moving: dict[SequenceKey, None] = {}
         self._check_at = 0.0
         # One takeover moves at most this many spans. The limit shrinks while commits fail.
@@ -77,43 +84,47 @@ class OrphanedWork:
         if now < self._check_at:
             return self._check_at
         self._check_at = now + CHECK_S
-        before = self._since
-        self._since = {}
+        previously_orphaned = self._orphaned_since
+        self._orphaned_since = {}
         senders = self._inbox.work.senders()
         for sequence, sender in senders.items():
             is_served = self._inbox.machine.is_served(sequence.to_agent)
             has_sender = self._locator.is_up(sender)
             if is_served and has_sender:
                 continue
-            if not any(self._movable(sequence, is_served=is_served, with_first=True)):
+            has_movable_work = any(self._movable(sequence, is_served=is_served, includes_running=True))
+            if not has_movable_work:
                 continue
 
-            since = self._since[sequence] = before.get(sequence, now)
-            if has_sender and sequence not in before:
+            since = self._orphaned_since[sequence] = previously_orphaned.get(sequence, now)
+            if has_sender and sequence not in previously_orphaned:
                 # The sender may have reassigned the work already.
                 self._inbox.work.suspend_and_ask([sequence])
-            if now - since < UNATTENDED_S or sequence in self._moving:
-                continue
-
-            # A sender that attends to the sequence reassigns all items itself, except for replayed dead letters.
-            is_attended = has_sender and self._is_attended(now, sequence)
-            if is_attended and all(span.is_reassignable for span in self._inbox.machine.unended_spans(sequence)):
-                continue
-            is_suspended = self._try_to_suspend(now, sequence)
-            if is_suspended:
-                self._moving[sequence] = None
-                self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served, only_replayed=is_attended))
+            if now - since >= UNATTENDED_S and sequence not in self._moving:
+                self._start_takeover(now, sequence, is_served=is_served, has_sender=has_sender)
         return self._check_at if senders else inf
+
+    def _start_takeover(self, now: float, sequence: SequenceKey, *, is_served: bool, has_sender: bool) -> None:
+        """Take a sequence over, unless its sender will reassign all of it, or its agent is making progress."""
+        is_attended = has_sender and self._is_attended(now, sequence)
+        if is_attended and all(span.is_reassignable for span in self._inbox.machine.unended_spans(sequence)):
+            return
+        is_suspended = self._try_to_suspend(now, sequence)
+        if is_suspended:
+            self._moving[sequence] = None
+            self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served, only_replayed=is_attended))
 
     def _is_attended(self, now: float, sequence: SequenceKey) -> bool:
         """Whether a running sender still looks after a sequence. A sender that has lost its disk does not."""
         if self._locator.home_of(sequence.to_agent) is not None:
+            # The agent is registered on some node, to which the sender delivers the work.
             return True
+        # A sender keeps reclaiming the work of an absent agent, provided that it still knows of that work.
         reclaimed_at = self._inbox.work.reclaimed_at.get(sequence)
         return reclaimed_at is not None and now - reclaimed_at < RECLAIM_S
 
     def _try_to_suspend(self, now: float, sequence: SequenceKey) -> bool:
-        """Suspend a sequence, unless its agent makes progress."""
+        """Suspend a sequence, unless its agent makes progress. Returns whether it was suspended."""
         machine = self._inbox.machine
         # Try this even for a closed agent, whose handler may still be running.
         last_started = self._inbox.work.release(now, sequence)
@@ -122,19 +133,20 @@ class OrphanedWork:
         return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
 
     def _movable(
-        self, sequence: SequenceKey, *, is_served: bool, with_first: bool = False
+        self, sequence: SequenceKey, *, is_served: bool, includes_running: bool = False
     ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
         """The waiting spans of a sequence that other agents could handle, each with these agents.
 
-        ``with_first`` includes the span that is being delivered, some of whose messages may not have started.
+        ``includes_running`` includes the span that is being delivered, some of whose messages may not have started.
         """
         machine = self._inbox.machine
-        spans = machine.unended_spans(sequence) if with_first else machine.waiting_spans(sequence)
+        spans = machine.unended_spans(sequence) if includes_running else machine.waiting_spans(sequence)
         # Spans with the same key have the same workers, so the results are cached.
         workers: dict[tuple[object, ...], list[int]] = {}
         for span in spans:
             stored = self._inbox.spans.by_row[span.row]
-            if not (span.is_reassignable or is_queue(stored.target)):
+            is_work_item = span.is_reassignable or is_queue(stored.target)
+            if not is_work_item:
                 continue
             key = (
                 stored.target,
@@ -151,23 +163,33 @@ class OrphanedWork:
     def _workers_for(self, stored: StoredSpan, *, is_served: bool) -> list[int]:
         """Return the agents that could take over these work items. ``is_served`` refers to their current agent."""
         try:
+            # Items with a routing key must stay in order, so they never leave an agent that is still served.
             if is_served and not may_overtake(stored.target):
                 return []
             workers = self._locator.workers(stored)
         except msgspec.DecodeError:  # Earlier versions do not send the target.
             return []
-        if stored.is_reassignable or self._locator.home_of(stored.to_agent) == self._runtime.node_id:
-            # Only a replayed dead letter follows its own agent to another node. Other items have a sender for that.
+
+        # The current agent may be registered on another node now. Normally the sender resends the items there, so that
+        # agent is a candidate only for replayed dead letters.
+        is_replayed = not stored.is_reassignable
+        may_follow_agent = is_replayed and self._locator.home_of(stored.to_agent) != self._runtime.node_id
+        if not may_follow_agent:
             workers = [worker for worker in workers if worker != stored.to_agent]
-        others = [worker for worker in workers if self._locator.may_forward(stored, worker)]
+        allowed = [worker for worker in workers if self._locator.may_forward(stored, worker)]
+        return self._preferred_among(allowed, stored, is_served=is_served)
+
+    def _preferred_among(self, workers: list[int], stored: StoredSpan, *, is_served: bool) -> list[int]:
+        """Narrow the possible workers down to those that should get these items."""
         target = decode_target(stored.target)
-        if isinstance(target, Capability) and not may_overtake(stored.target):  # A routing key's work stays together.
+        if isinstance(target, Capability) and not may_overtake(stored.target):
+            # All items of a routing key go to one agent, if possible the one that the router chooses.
             chosen = self._locator.choose_agent(target, stored.senders[0])
-            return [worker for worker in others if worker == chosen] or others[:1]
+            return [worker for worker in workers if worker == chosen] or workers[:1]
         if is_served:
-            return others
-        # Prefer the agents on this node.
-        return [worker for worker in others if self._locator.home_of(worker) == self._runtime.node_id] or others
+            return workers
+        local_workers = [worker for worker in workers if self._locator.home_of(worker) == self._runtime.node_id]
+        return local_workers or workers
 
     def _to_take_over(
         self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool
@@ -216,7 +238,10 @@ class OrphanedWork:
 
 
 class WaitingMessages:
-    """Keeps a problem open for each absent or stuck agent that messages in the journal have been waiting for."""
+    """Tells the operator when stored messages have long been waiting for an agent that is absent or stuck.
+
+    Each such agent is a *problem* in ``zmesh doctor`` while the wait lasts. A problem's *source* identifies it.
+    """
 
     def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
@@ -228,7 +253,7 @@ class WaitingMessages:
         # These lists have the sources of the open problems about absent and about stuck agents.
         self._absent: list[str] = []
         self._stuck: list[str] = []
-        # The last result of ``_find``, and the state of the journal for which it was computed.
+        # The last result of ``_find_waiting``, and the state of the journal for which it was computed.
         self._found: dict[int, tuple[list[StoredSpan], int]] = {}
         self._searched_state: object = None
         self._check_at = 0.0
@@ -247,7 +272,7 @@ class WaitingMessages:
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
         if state != self._searched_state:  # The search looks at every message, so an idle node does not repeat it.
             self._searched_state = state
-            self._found = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
+            self._found = self._find_waiting(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
         waiting = dict(self._found)
         for (address, _), backlog in self._outbox.backlogs.all.items():
             if address in overdue:
@@ -291,7 +316,7 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find(self, received: set[int], unsent: set[int]) -> dict[int, tuple[list[StoredSpan], int]]:
+    def _find_waiting(self, received: set[int], unsent: set[int]) -> dict[int, tuple[list[StoredSpan], int]]:
         """Map each agent to its first few waiting spans, and the total number of its waiting messages.
 
         The inbox is searched for the agents in ``received``, and the outbox for those in ``unsent``. Copies for the

@@ -9,18 +9,33 @@ A *sequence* is the numbered messages from one journal to one agent at one prior
 consecutive ones. A *poison candidate* is a message that may have crashed a node. *Kept* messages are not work items,
 but also stay at their sender, because their receiver is ephemeral (``outbox/kept.py``).
 
+An agent that is not PRESENT is either ABSENT (it was closed, or its node has left) or SILENT (its node is presumed
+dead). After a timeout in either state, the agent is *lost*.
+
+Both sides talk through the fields of ``DurableBatchAck``:
+
+    field        sent by    meaning
+    attempts     receiver   These items have been tried so many times.
+    ended        receiver   All items up to this number need no further attempt.
+    gone         receiver   These items have ended, or were passed on.
+    asked        sender     How far have you got?
+    reclaimed    sender     Give back the items that have not started.
+    released     receiver   Nothing after this number has started, so you may reassign it.
+    asked        receiver   Which of my items are still mine?
+    assignments  sender     These are still yours. Drop the others.
+
 The rules are in docs/spec/07-durable.md, section 3.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import cache, partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
-from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
+from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of
 from zmesh.messaging.durable.locator import (
     AgentLocator,
@@ -108,7 +123,9 @@ class WorkQueue:
         self._spans = spans
         self._shipper = shipper
         self._machine = shipper.machine
-        self._backlog = shipper.backlog
+        # The workload has each agent's unfinished work items. Its ``spans`` are keyed by (agent, priority, target).
+        self._workload = shipper.backlog
+        # A span is *assigned* once its agent's node has stored it.
         self._assigned = shipper.backlog.assigned
         self._locator = locator
         self._acks = acks
@@ -120,7 +137,7 @@ class WorkQueue:
         # reassigned number and that node.
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
         # Maps a sequence to the number of the slow item that blocks it.
-        self._slow: dict[OutboxKey, int] = {}
+        self._slow_items: dict[OutboxKey, int] = {}
         # These sequences were reclaimed, and only their releases are accepted. Once a receiver has been told which
         # messages are still assigned to it, it resumes delivery, so a late release is no longer valid.
         self._reclaimed: set[OutboxKey] = set()
@@ -134,7 +151,7 @@ class WorkQueue:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._backlog.spans or self._moved_away or self._spans.kept)
+        return bool(self._workload.spans or self._moved_away or self._spans.kept)
 
     def begin_check(self, now: float) -> bool:
         """Start the periodic check, and return True, if it is due."""
@@ -142,7 +159,7 @@ class WorkQueue:
             return False
         self.check_at = now + CHECK_S
         self.report_moved_away()
-        self._absences.keep(self._backlog.unfinished)
+        self._absences.keep(self._workload.unfinished)
         return True
 
     def poll_assigned_work(self, now: float) -> None:
@@ -157,8 +174,8 @@ class WorkQueue:
         for to_agent, priority, last in list(self._assigned.sequences()):
             node_id = self._locator.home_of(to_agent)
             if node_id == self._runtime.node_id:
-                # An agent that has moved here lacks the work that its previous node has stored. Any other new node
-                # says so in its answer. The inbox drops what it already has as duplicates.
+                # This node does not ask itself. If the agent has moved here from another node, resend all its work.
+                # The inbox drops any duplicates.
                 if self._assigned.first_node(to_agent, priority) != node_id:
                     self.resend_lost(node_id, SequencePosition(to_agent, priority, 0))
             elif node_id is not None and self._locator.is_up(node_id):
@@ -179,48 +196,63 @@ class WorkQueue:
         """
         now = self._runtime.clock()
         moves: list[Move] = []
-        for (agent_id, _, encoded), spans in list(self._backlog.spans.items()):
+        for (agent_id, _, encoded), spans in list(self._workload.spans.items()):
             reachability = self._locator.reachability(agent_id)
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
-            if reachability is Reachability.PRESENT:
-                continue
-            ending = self._locator.ending_of(decode_target(encoded))
-            not_moving = (span for span in spans if span not in self._moving)
-            for span in list(islice(not_moving, MOVED_AT_ONCE)):
-                stored = self._spans.stored[span]
-                if ending is not None:
-                    self._shipper.end_unwanted(span, stored, ending)
-                    self.reassigned(span, [span])
-                    continue
-
-                may_move = is_lost or self.is_unsent(span)
-                substitute = self._substitute_for(stored) if may_move else None
-                if substitute is None or substitute == agent_id:
-                    break  # Later messages must not overtake this span.
-                moves.append((span, substitute))
-                self._backlog.reserve(substitute, span.length)
-
-                # The item may have crashed the node before its attempt was reported. After this node has restarted, all
-                # its items count as sent. So unacknowledged items are suspected only if they are few, which spares a
-                # whole backlog the precautions for poison candidates.
-                if not self.is_unsent(span) and (span in self._assigned or len(spans) <= MAX_PREFETCH):
-                    stored.is_poison_candidate = True
+            if reachability is not Reachability.PRESENT:
+                moves += self._moves_away_from(agent_id, encoded, spans, is_lost=is_lost)
         return self._plan(moves)
+
+    def _moves_away_from(self, agent_id: int, target: str, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
+        """Choose substitutes for the oldest spans of an unreachable agent. Drop the spans if their group has ended."""
+        moves: list[Move] = []
+        ending = self._locator.ending_of(decode_target(target))
+        not_moving = (span for span in spans if span not in self._moving)
+        for span in list(islice(not_moving, MOVED_AT_ONCE)):
+            stored = self._spans.stored[span]
+            if ending is not None:
+                self._shipper.end_unwanted(span, stored, ending)
+                # As after a reassignment, the span must be deleted both here and on its agent's node.
+                self.reassigned(span, [span])
+                continue
+
+            may_move = is_lost or self.is_unsent(span)
+            substitute = self._substitute_for(stored) if may_move else None
+            if substitute is None or substitute == agent_id:
+                break  # Later messages must not overtake this span.
+            moves.append((span, substitute))
+            self._workload.reserve(substitute, span.length)
+            if self._may_have_crashed_node(span, len(spans)):
+                stored.is_poison_candidate = True
+        return moves
+
+    def _may_have_crashed_node(self, span: SentSpan, unfinished_spans: int) -> bool:
+        """Whether to suspect that a span has killed its agent's node before the attempt could be reported."""
+        if self.is_unsent(span):
+            return False
+        if span in self._assigned:
+            return True
+        # The span is unacknowledged, and may never have left: after a restart, all spans count as sent. Poison
+        # candidates are delivered more slowly, so a large number of such spans is not suspected.
+        return unfinished_spans <= MAX_PREFETCH
 
     def reclaim(self) -> None:
         """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
-        questions: dict[str, dict[OutboxKey, int]] = {}
-        for (agent_id, _, _), spans in self._backlog.spans.items():
+        # For each node, this has the sequences to reclaim, each with its last number.
+        reclaims: dict[str, dict[OutboxKey, int]] = {}
+        for (agent_id, _, _), spans in self._workload.spans.items():
             for span in self._to_reclaim(agent_id, oldest=next(iter(spans)), newest=next(reversed(spans))):
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
-                questions.setdefault(node_id, {})[span.sequence] = span.last
+                reclaims.setdefault(node_id, {})[span.sequence] = span.last
 
         # Forget the agents that have finished all their work.
-        busy = self._backlog.unfinished
-        self._slow = {(agent, priority): number for (agent, priority), number in self._slow.items() if agent in busy}
+        busy = self._workload.unfinished
+        self._slow_items = {
+            (agent, priority): number for (agent, priority), number in self._slow_items.items() if agent in busy
+        }
         self._reclaimed = {(agent, priority) for agent, priority in sorted(self._reclaimed) if agent in busy}
 
-        for node_id, lasts in questions.items():
+        for node_id, lasts in reclaims.items():
             if self._locator.is_up(node_id):
                 self._reclaimed.update(lasts)
                 positions = [SequencePosition(*sequence, last) for sequence, last in lasts.items()]
@@ -234,9 +266,13 @@ class WorkQueue:
         reachability = self._locator.reachability(agent_id)
         if reachability is Reachability.ABSENT:
             return [span for span in (oldest, newest) if not self.is_unsent(span)]
-        if reachability is Reachability.SILENT or self._backlog.finished[agent_id]:
+        if reachability is Reachability.SILENT:
             return []
-        is_held_up = any(self.unfinished_parts(newest, self._slow.get(newest.sequence, 0)))
+        has_made_progress = self._workload.finished[agent_id] > 0
+        if has_made_progress:
+            return []
+        slow_item = self._slow_items.get(newest.sequence, 0)
+        is_held_up = any(self.unfinished_parts(newest, after=slow_item))
         return [newest] if is_held_up and self._idle_workers_for(self._spans.stored[newest]) else []
 
     def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
@@ -244,13 +280,13 @@ class WorkQueue:
         if (released.to_agent, released.priority) not in self._reclaimed:
             return None
         slow = released.last
-        self._slow[released.to_agent, released.priority] = slow
-        half_of_work = self._backlog.unfinished[released.to_agent] // 2
+        self._slow_items[released.to_agent, released.priority] = slow
+        half_of_work = self._workload.unfinished[released.to_agent] // 2
         left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
         # Idle agents are cached, because they stop being idle as soon as they get a span.
-        is_idle = cache(lambda agent_id: not self._backlog.work_of(agent_id))
+        is_idle = cache(lambda agent_id: not self._workload.work_of(agent_id))
         moves: list[Move] = []
-        for span in sorted(self._backlog.spans_of(released.to_agent, released.priority)):
+        for span in sorted(self._workload.spans_of(released.to_agent, released.priority)):
             if left_to_move <= 0:
                 break
             stored = self._spans.stored[span]
@@ -262,9 +298,9 @@ class WorkQueue:
             left_to_move -= span.length
             idle = list(filter(is_idle, self._workers_for(stored)))
             if idle:
-                other = min(idle, key=self._backlog.work_of)
+                other = min(idle, key=self._workload.work_of)
                 moves.append((span, other))
-                self._backlog.reserve(other, span.length)
+                self._workload.reserve(other, span.length)
         return self._plan(moves, after=slow)
 
     def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
@@ -284,7 +320,7 @@ class WorkQueue:
         """The agents that could take these work items from their present agent, and have no work from this node."""
         if not may_overtake(stored.target):
             return []
-        return [worker for worker in self._workers_for(stored) if not self._backlog.work_of(worker)]
+        return [worker for worker in self._workers_for(stored) if not self._workload.work_of(worker)]
 
     def _substitute_for(self, stored: StoredSpan) -> int | None:
         """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
@@ -296,12 +332,12 @@ class WorkQueue:
             allowed = self._locator.allowed(stored, heir.members) if heir else []
             if allowed:
                 # Claim these members, so that newer events cannot take their room first.
-                self._backlog.awaited.update(allowed)
-                return self._backlog.least_busy(allowed)
+                self._workload.awaited.update(allowed)
+                return self._workload.least_busy(allowed)
             # An event that the present members do not take returns to the backlog, where it holds up no other.
             return address_of(stored.target) if heirs else None
         if stored.origin and self._runtime.access.enforced is not None:
-            return min(self._workers_for(stored), key=self._backlog.work_of, default=None)
+            return min(self._workers_for(stored), key=self._workload.work_of, default=None)
         return self._locator.choose_agent(target, stored.senders[0])
 
     def is_unsent(self, span: SentSpan) -> bool:
@@ -309,7 +345,10 @@ class WorkQueue:
         return span not in self._assigned and self._machine.is_unsent(span)
 
     def unfinished_parts(self, span: SentSpan, after: int = 0) -> Iterator[SentSpan]:
-        """Yield a span's unfinished parts after number ``after``. Each attempted message is a part by itself."""
+        """Yield a span's unfinished parts after number ``after``. Each attempted message is a part by itself.
+
+        For example, if message 3 of the span 1-8 has ended, and 6 was attempted, the parts are 1-2, 4-5, 6 and 7-8.
+        """
         first = self._assigned.first_left(span) if span in self._assigned else span.first
         first = max(first, after + 1)
         for number, attempts in sorted(self._spans.stored[span].attempts.items()):
@@ -352,7 +391,7 @@ class WorkQueue:
         """Call this when a plan has been carried out, or has failed."""
         for span, new_agent in plan.moves:
             self._moving.pop(span, None)
-            self._backlog.unreserve(new_agent, span.length)
+            self._workload.unreserve(new_agent, span.length)
 
     def end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
         """Record that the agent of a span is done with these numbers. Deletes the span if no others are left."""
@@ -392,15 +431,15 @@ class WorkQueue:
     def receive_progress(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process which work items a node has attempted, has ended, or no longer has."""
         for report in ack.attempts:
-            if self._can_report_on(node_id, report.to_agent) or self._holds_kept_messages(node_id, report):
+            if self._may_report_on(node_id, report.to_agent) or self._holds_kept_messages(node_id, report):
                 self._receive_attempts(report)
         for position in ack.ended:
-            if self._can_report_on(node_id, position.to_agent) or self._holds_kept_messages(node_id, position):
+            if self._may_report_on(node_id, position.to_agent) or self._holds_kept_messages(node_id, position):
                 self.end_up_to(position)
         if ack.gone:
-            self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
+            self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
 
-    def _can_report_on(self, node_id: str, agent_id: int) -> bool:
+    def _may_report_on(self, node_id: str, agent_id: int) -> bool:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._locator.home_of(agent_id) in (node_id, None)
 
@@ -412,7 +451,7 @@ class WorkQueue:
     def _receive_attempts(self, report: SequenceSpan) -> None:
         sequence = report.to_agent, report.priority
         spans = list(self._assigned.within(*sequence, report.first, report.last))
-        for span in spans or self._backlog.spans_of(*sequence, report.last):
+        for span in spans or self._workload.spans_of(*sequence, report.last):
             stored = self._spans.stored[span]
             if stored.producer_id == report.producer_id:
                 for number in range(max(report.first, span.first), min(report.last, span.last) + 1):
@@ -421,7 +460,7 @@ class WorkQueue:
 
     def end_up_to(self, position: SequencePosition) -> None:
         for span in self._assigned.ended(position.to_agent, position.priority, position.last):
-            self._backlog.finished[span.to_agent] += span.length
+            self._workload.finished[span.to_agent] += span.length
             self._spans.delete_soon(self._shipper.remove(span))
 
     def _receive_gone(self, reports: Iterable[SequenceSpan]) -> None:
@@ -432,7 +471,7 @@ class WorkQueue:
             by_producer.setdefault(report.producer_id, []).append((report.first, report.last))
         for sequence, by_producer in gone.items():
             end = max(last for ranges in by_producer.values() for _, last in ranges)
-            for span in self._backlog.spans_of(*sequence, end):
+            for span in self._workload.spans_of(*sequence, end):
                 if span in self._spans.stored and not self.is_unsent(span):
                     self.end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
 
@@ -443,7 +482,7 @@ class WorkQueue:
         """
         if self._assigned.last_stored(position.to_agent, position.priority) <= position.last:
             return False
-        if not self._can_report_on(node_id, position.to_agent):
+        if not self._may_report_on(node_id, position.to_agent):
             return False
         sequence = position.to_agent, position.priority
         if sequence in self._spans.kept:
@@ -494,7 +533,7 @@ class WorkQueue:
     def _assignment_up_to(self, position: SequencePosition) -> AssignmentUpdate:
         """List the ranges of a sequence that are still assigned to its agent, as far as one update can hold them."""
         sequence = position.to_agent, position.priority
-        spans = self._backlog.spans_of(*sequence, position.last)
+        spans = self._workload.spans_of(*sequence, position.last)
         assigned = ranges_of(part for span in spans for part in self.unfinished_parts(span))
         producers = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
         # Earlier versions ignore the producers, so ``last`` must not exceed the last number that this journal knows.
@@ -689,13 +728,17 @@ class ReceivedWork:
             return blocked if is_suspended else None
 
         self._machine.suspend(now, sequence, SUSPENSION_S)
+        return self._take_back_unstarted(dispatched)
+
+    def _take_back_unstarted(self, dispatched: DispatchedSpan) -> int:
+        """Keep a slow handler from getting further messages of its span. Returns the last number that has started."""
         stored = dispatched.stored
         last_started = dispatched.next if dispatched.is_busy else dispatched.next - 1
         for number in range(last_started + 1, dispatched.last + 1):
             # The attempt was counted in advance, but will not happen now.
             attempt = stored.attempts.get(number, 0)
             if attempt > 0:
-                self._updates.count(stored, number, attempt - 1)
+                self._updates.record_attempt(stored, number, attempt - 1)
                 self._progress.report_attempts(stored, number, number, attempt - 1)
         self._machine.shorten(dispatched.span, last_started)
         self._dispatcher.shorten(dispatched, last_started)

@@ -9,6 +9,14 @@ handshakes (*greetings*) from its neighbours, but opens no connections itself.
 
 The ``Overlay`` chooses a few *neighbours* for each node. ``Plumtree`` decides which of them get each frame, which
 travels in a ``Gossip`` message. In a ``Positions`` message, a node says how far it has received from each publisher.
+
+Two nodes become neighbours by exchanging their positions. A node that has just joined is *new*. It should skip the
+broadcasts from before its time, so it adopts the positions of the first established node that it hears from. The kind
+of a ``Positions`` message says which case applies:
+
+    sender         greeting    reply     a new receiver
+    established    HELLO       ANSWER    skips the earlier broadcasts
+    new            STRANGER    UPDATE    skips nothing
 """
 
 from __future__ import annotations
@@ -52,9 +60,13 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# A new node that receives the handshake message HELLO or ANSWER ignores all earlier broadcasts. If the node must get
-# those broadcasts too, its neighbour uses this table to send another kind of message instead.
-WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
+# These kinds make a new receiver skip all earlier broadcasts.
+SKIPPING_KINDS: Final = (PositionsKind.HELLO, PositionsKind.ANSWER)
+# They are replaced as follows for a receiver that must get every broadcast.
+NON_SKIPPING_EQUIVALENT: Final = {
+    PositionsKind.HELLO: PositionsKind.STRANGER,
+    PositionsKind.ANSWER: PositionsKind.UPDATE,
+}
 # The first connections to neighbours have a long timeout, because all nodes may be connecting at once.
 FIRST_TRY_S: Final = 3.0
 # A new node waits this long to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in use.
@@ -91,6 +103,8 @@ class BroadcastTrees:
         self._links = links
         self._local_members = members
         self.signer = signer
+
+        # -- the choice of neighbours
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
         # Scale the timeouts below if the node's timers are configured to run less often than the default.
@@ -103,18 +117,22 @@ class BroadcastTrees:
             min_try_s=runtime.with_min_wait(TRY_S * self._timeout_scale),
             longest_try_s=LONGEST_TRY_S * self._timeout_scale,
         )
+
+        # -- when the trees begin to be used
         self._is_dormant = True
         runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         self._is_client = False
         # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
         # node that joins later skips the broadcasts from before it joined.
-        self._first_receivers: dict[str, None] = {}
+        self._original_members: dict[str, None] = {}
         # Until this time, the node waits to learn whether anything was broadcast before it joined (see ``GREETED_S``).
         self._new_until = 0.0
+
+        # -- sending, verifying and forwarding frames
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
-        self._own = OwnBroadcasts(runtime.window_bytes, progressed)
+        self._own_broadcasts = OwnBroadcasts(runtime.window_bytes, progressed)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
         # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
@@ -134,11 +152,11 @@ class BroadcastTrees:
         before = self._members.get(node_id)
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
-            self._first_receivers.pop(node_id, None)
+            self._original_members.pop(node_id, None)
             was_neighbour = self._overlay.down(now, node_id)
             if was_neighbour:
                 self._remove_neighbour(now, node_id)
-        if self._first_receivers and node_id not in self._first_receivers:
+        if self._original_members and node_id not in self._original_members:
             # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
             # The state machine sends such a handshake only after ``settle`` has cleared its ``is_new`` flag.
             self.machine.settle()
@@ -148,7 +166,7 @@ class BroadcastTrees:
         sender = self._unverified.pop(node_id, "")
         if sender in self._neighbours:
             # Repeating the handshake makes the neighbour resend the broadcasts that could not be verified before.
-            self._add_neighbour(now, sender, is_greeting=True)
+            self._add_neighbour(now, sender, sends_greeting=True)
 
     def member_away(self, node_id: str) -> None:
         """Remove a node from the trees, because it has died or left the mesh."""
@@ -163,7 +181,7 @@ class BroadcastTrees:
         """Forget a node that is permanently gone."""
         self.member_away(node_id)
         self._members.pop(node_id, None)
-        self._first_receivers.pop(node_id, None)
+        self._original_members.pop(node_id, None)
         self._origins.pop(node_id, None)
         self._apply(self.machine.forget(node_id))
 
@@ -197,7 +215,7 @@ class BroadcastTrees:
     def _activate(self, now: float) -> None:
         """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
         self._is_dormant = False
-        self._first_receivers = dict.fromkeys(self._members)
+        self._original_members = dict.fromkeys(self._members)
         self._reconcile_neighbours(now)
 
     def turn_off(self) -> None:
@@ -210,7 +228,7 @@ class BroadcastTrees:
             if was_neighbour:
                 self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
                 self._remove_neighbour(now, node_id)
-        self._own.clear()
+        self._own_broadcasts.clear()
 
     def leave(self) -> None:
         """Stop taking part in the trees, because the node is shutting down. Queued messages are still sent."""
@@ -230,8 +248,9 @@ class BroadcastTrees:
         if self.is_on:
             if self._is_dormant:
                 self._activate(self._runtime.clock())
-            self._own.add(machine.own.expected)
-        credit = self._credit = self._own.credit_for(len(data))
+            first_number = machine.own.expected
+            self._own_broadcasts.add(first_number)
+        credit = self._credit = self._own_broadcasts.credit_for(len(data))
         # ``_send`` signs the frame when it first goes to a neighbour.
         unsigned = SignedFrame(data, b"", None)
         self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
@@ -241,12 +260,12 @@ class BroadcastTrees:
     @property
     def waiting_bytes(self) -> int:
         """The total size of this node's broadcasts that are still queued for a neighbour."""
-        return self._own.waiting_bytes
+        return self._own_broadcasts.waiting_bytes
 
     @property
     def delivered(self) -> int:
         """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
-        undelivered = self._own.undelivered
+        undelivered = self._own_broadcasts.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
     # -- messages from neighbours --------------------------------------------------------------------------------------
@@ -280,11 +299,11 @@ class BroadcastTrees:
             if must_remove:
                 self._remove_neighbour(now, sender)
             return
-        is_greeting = isinstance(message, Positions) and message.kind in GREETINGS
-        must_add = self._overlay.greeted(now, sender) if is_greeting else self._overlay.heard(now, sender)
+        was_greeted = isinstance(message, Positions) and message.kind in GREETINGS
+        must_add = self._overlay.greeted(now, sender) if was_greeted else self._overlay.heard(now, sender)
         if must_add:
             # One of the two nodes must begin the handshake.
-            self._add_neighbour(now, sender, is_greeting=not is_greeting)
+            self._add_neighbour(now, sender, sends_greeting=not was_greeted)
         if sender not in self._neighbours:
             return
         if isinstance(message, Gossip) and not self._is_acceptable(message.frame, sender):
@@ -299,13 +318,15 @@ class BroadcastTrees:
             # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
             self.machine.settle()
         shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
-        if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
-            # If the neighbour lists earlier broadcasts, the trees were already in use when this node joined.
-            # ``_activate`` would make all current members, even new ones, get those old broadcasts.
-            if shows_broadcasts:
-                self._is_dormant = False
-                self._first_receivers.clear()
-        elif self._is_dormant and shows_broadcasts:
+        if not shows_broadcasts:
+            return
+        is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
+        if is_from_established_node and self.machine.is_new:
+            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
+            self._is_dormant = False
+            self._original_members.clear()
+        elif self._is_dormant:
+            # This node is witnessing the mesh's first broadcast.
             self._activate(now)
 
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
@@ -320,7 +341,10 @@ class BroadcastTrees:
         return self.is_genuine(frame, member.certificate, sender)
 
     def is_genuine(self, frame: BroadcastFrame, certificate: bytes, sender: str) -> bool:
-        """Check a frame's signature. A frame also fails, for now, if its sending agent is not in the registry yet."""
+        """Check that a frame comes from its publisher: the node has signed it, and the sending agent is known.
+
+        A forged frame is reported. A frame of an agent that is not in the registry yet is requested again later.
+        """
         data: SignedFrame = frame.data
         if not self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
             reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
@@ -343,13 +367,13 @@ class BroadcastTrees:
     def greet_again(self, node_id: str) -> None:
         """Repeat the handshake after a session reset, so that the neighbour adds this node to its trees again."""
         neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and not neighbour.is_over:
-            self._add_neighbour(self._runtime.clock(), node_id, is_greeting=True)
+        if neighbour is not None and not neighbour.is_closed:
+            self._add_neighbour(self._runtime.clock(), node_id, sends_greeting=True)
 
-    def _add_neighbour(self, now: float, node_id: str, *, is_greeting: bool) -> None:
+    def _add_neighbour(self, now: float, node_id: str, *, sends_greeting: bool) -> None:
         self._drop_link(node_id)
         self._neighbours[node_id] = NeighbourLink(self._runtime, self._links.link_to_node(node_id))
-        self._apply(self.machine.add(now, node_id, is_greeting=is_greeting))
+        self._apply(self.machine.add(now, node_id, is_greeting=sends_greeting))
 
     def _remove_neighbour(self, now: float, node_id: str) -> None:
         self._drop_link(node_id)
@@ -359,16 +383,17 @@ class BroadcastTrees:
         neighbour = self._neighbours.pop(node_id, None)
         if neighbour is not None:
             neighbour.clear()
-            self._own.lost(neighbour.link)
+            self._own_broadcasts.lost(neighbour.link)
 
     def _reconcile_neighbours(self, now: float) -> None:
+        """Add and remove neighbours until they are those that the overlay has chosen."""
         changes = self._overlay.reconcile(now)
         for node_id in changes.leave:
             self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
         for node_id in changes.drop:
             self._remove_neighbour(now, node_id)
         for node_id in changes.greet:
-            self._add_neighbour(now, node_id, is_greeting=True)
+            self._add_neighbour(now, node_id, sends_greeting=True)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -384,7 +409,7 @@ class BroadcastTrees:
         due = self._neighbours_due()
         if due is not None and due <= now:
             self._reconcile_neighbours(now)
-        self._own.remove_delivered()
+        self._own_broadcasts.remove_delivered()
         if any(neighbour.needs_checks for neighbour in self._neighbours.values()):
             return now
         return earliest(self.machine.next_deadline(), self._neighbours_due())
@@ -394,25 +419,31 @@ class BroadcastTrees:
 
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
         """Drop the neighbour if it is unreachable. Pause sending if it is too slow, and resume when it recovers."""
-        if neighbour.is_over or neighbour.unreached_s(now) > self._overlay.try_s:
+        # ``try_s`` is the overlay's current timeout for reaching a neighbour.
+        if neighbour.is_closed or neighbour.measure_outage_s(now) > self._overlay.try_s:
             self._overlay.down(now, node_id)
             self._remove_neighbour(now, node_id)
-        elif neighbour.lags(now):
-            neighbour.is_held_back = True
-            neighbour.clear()
-            self._own.lost(neighbour.link)
-            self.machine.hold_back(node_id)
-            prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
-            detail = (
-                "the node accepted no broadcasts for 5 s, so senders stopped waiting for it; that node counts the "
-                "broadcasts that it misses"
-            )
-            position = self.machine.own.expected
-            self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
-            logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
+        elif neighbour.is_lagging(now):
+            self._hold_back(node_id, neighbour)
         elif neighbour.is_held_back and neighbour.has_room:
             neighbour.is_held_back = False
             self._apply(self.machine.resume(node_id))
+
+    def _hold_back(self, node_id: str, neighbour: NeighbourLink) -> None:
+        """Stop sending to a neighbour that accepts nothing, so that publishers need not wait for it."""
+        neighbour.is_held_back = True
+        neighbour.clear()
+        self._own_broadcasts.lost(neighbour.link)
+        self.machine.hold_back(node_id)
+
+        prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
+        detail = (
+            "the node accepted no broadcasts for 5 s, so senders stopped waiting for it; that node counts the "
+            "broadcasts that it misses"
+        )
+        position = self.machine.own.expected
+        self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
+        logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -430,8 +461,8 @@ class BroadcastTrees:
 
     def _send(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
-        if isinstance(message, Positions) and node_id in self._first_receivers:
-            message = Positions(WITHOUT_SKIPPING.get(message.kind, message.kind), message.entries)
+        if isinstance(message, Positions) and node_id in self._original_members:
+            message = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
         if not isinstance(message, Gossip):
             neighbour.push(encode_tree(message), credit=None, own=None)
             return
@@ -442,7 +473,7 @@ class BroadcastTrees:
             self._last_gossip_bytes = encode_tree(message)
             self._last_gossip = message
         is_own = message.frame.origin == self._runtime.node_id
-        own = self._own.get(message.frame.first) if is_own else None
+        own = self._own_broadcasts.get(message.frame.first) if is_own else None
         neighbour.push(self._last_gossip_bytes, self._credit, own)
 
     def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
@@ -700,7 +731,7 @@ class NeighbourLink:
         self._queue: deque[_QueuedPayload] = deque()
         self._is_busy = False
         self._progress_at = runtime.clock()
-        self._unreached_at: float | None = None
+        self._outage_began_at: float | None = None
 
     def push(self, payload: bytes, credit: SharedCredit | None, own: OwnFrame | None) -> None:
         """Send a message now if possible, or else add it to the queue.
@@ -736,7 +767,7 @@ class NeighbourLink:
                     self._queue.popleft()
                     _finish(waiting, sent)
         except PeerLost:
-            # The session has ended. ``BroadcastTrees`` notices that through ``is_over``.
+            # The session has ended. ``BroadcastTrees`` notices that through ``is_closed``.
             self.clear()
         finally:
             self._is_busy = False
@@ -755,7 +786,7 @@ class NeighbourLink:
             _finish(waiting, None)
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the link's session has ended, in which case the last messages may have been lost."""
         return self.link.closed is not None
 
@@ -764,7 +795,7 @@ class NeighbourLink:
         """Whether the neighbour needs periodic checks, because it may be lagging or unreachable."""
         return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
 
-    def lags(self, now: float) -> bool:
+    def is_lagging(self, now: float) -> bool:
         """Whether the queued messages have made no progress for ``LAG_LIMIT_S``."""
         is_waiting = self._is_busy and not self.is_held_back
         return is_waiting and now - self._progress_at > self._runtime.with_min_wait(LAG_LIMIT_S)
@@ -774,13 +805,13 @@ class NeighbourLink:
         """Whether a message can be sent immediately, without being queued."""
         return not self._is_busy and self.link.budget > 0
 
-    def unreached_s(self, now: float) -> float:
+    def measure_outage_s(self, now: float) -> float:
         """Return how many seconds the link has spent reconnecting, or 0 if the link is not reconnecting."""
         if not self.link.connection.is_reconnecting:
-            self._unreached_at = None
-        elif self._unreached_at is None:
-            self._unreached_at = now
-        return 0.0 if self._unreached_at is None else now - self._unreached_at
+            self._outage_began_at = None
+        elif self._outage_began_at is None:
+            self._outage_began_at = now
+        return 0.0 if self._outage_began_at is None else now - self._outage_began_at
 
 
 def _finish(waiting: _QueuedPayload, sent: tuple[Outbox, int] | None) -> None:

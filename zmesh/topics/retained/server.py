@@ -3,6 +3,10 @@
 A *register* holds the last retained value of one topic and key. The weak store has one key for each topic, and divides
 its keys into numbered *shards*. Under that key, each write of a register is an *item*, identified by its *dot*. After
 concurrent writes, a register has several items, of which the newest wins. A value without a payload is a *tombstone*.
+
+Three clocks are involved. A value's ``published_at_ms`` is by its publisher's clock. Its ``ordered_at_us``, and every
+``now_ms`` and ``now_us`` in this file, are by the clock that all servers share (``clock.py``). ``store_now_ms`` is by
+the clock with which this node's weak store counts ttls.
 """
 
 from __future__ import annotations
@@ -56,6 +60,18 @@ REGISTER_BYTES: Final = 1024
 MAX_OPEN_REQUESTS: Final = 4096
 
 
+def _plausible_time_us(value: RetainedValue, now_us: int) -> int:
+    """Return when a stored value was published, or 0 if that is unknown.
+
+    A time in the future comes from a wrong clock. It is ignored, or no other publisher could replace the value.
+    """
+    latest_us = now_us + CLOCK_TOLERANCE_US
+    if value.ordered_at_us <= latest_us:
+        return value.ordered_at_us
+    by_publisher_us = value.published_at_ms * 1000
+    return by_publisher_us if by_publisher_us <= latest_us else 0
+
+
 class ShardIndex:
     """The decoded registers of one shard, in the order of their last changes.
 
@@ -78,9 +94,10 @@ class ShardIndex:
         for key in self.changed:
             before = self._items.pop(key, {})
             items = self.shard.items(key)
-            # Find the items that are new or changed. What then remains in ``before`` has been removed.
-            differing = [item for dot, item in items.items() if before.pop(dot, None) is not item]
-            for name in dict.fromkeys(item.name for item in (*differing, *before.values())):
+            written = [item for dot, item in items.items() if before.get(dot) is not item]
+            removed = [item for dot, item in before.items() if dot not in items]
+            # An item's name is the key of its register.
+            for name in dict.fromkeys(item.name for item in (*written, *removed)):
                 superseded = self._update_register(key, name)
                 if superseded:
                     # Otherwise a concurrent, older value would reappear when the newest one expires.
@@ -182,15 +199,18 @@ class RetainedServer:
             self._open_requests -= 1
         self._channel.send(node_id, reply)
 
-    async def _update_indexes(self, numbers: Iterable[int]) -> None:
+    async def _update_indexes(self, shard_numbers: Iterable[int]) -> None:
         """Bring the indexes of these shards up to date."""
         store = self._store
-        uses = [store.uses[number] for number in numbers]
+        # A ``ShardUse`` is the weak store's handle for one shard.
+        uses = [store.uses[shard_number] for shard_number in shard_numbers]
         if self._changed is None:
             _, self._changed = store.watchers.add_prefix(KEY_PREFIX)
 
-        # Load the unread shards concurrently. Then create an index for each shard that is new, or was replaced.
+        # The first read of a shard waits for another node's copy, so do all first reads concurrently.
         await asyncio.gather(*(store.readable(use) for use in uses if not use.was_read))
+
+        # Get the current copy of every shard, and create an index if that copy is new, or was replaced.
         for use in uses:
             await store.readable(use)
             shard = await store.writable(use, KEY_PREFIX)
@@ -211,6 +231,8 @@ class RetainedServer:
                 self._notify_publishers(superseded)
                 self._report_size(use.number)
 
+    # -- reading -------------------------------------------------------------------------------------------------------
+
     async def _read(self, node_id: str, request: ReadValues) -> ServerReply:
         """Return a page of the values that have changed. Expired and revoked ones are returned as tombstones."""
         if not self._runtime.access.may(node_id, Act.WATCH, request.pattern):
@@ -220,14 +242,15 @@ class RetainedServer:
         values: list[RetainedValue] = []
         cursors: dict[int, int] = {}
         size = 0
-        for number, cursor in request.cursors.items():
-            for position, stored in self._indexes[number].since(cursor):
+        for shard_number, cursor in request.cursors.items():
+            for position, stored in self._indexes[shard_number].since(cursor):
                 if size >= PAGE_BYTES:
                     return ServerReply(request.ticket, now_ms, values=values, cursors=cursors, has_more=True)
-                cursors[number] = position
+                cursors[shard_number] = position
                 if matches(request.pattern, stored.topic):
-                    value = self._with_corrected_ttl(number, stored, now_ms)
+                    value = self._with_corrected_ttl(shard_number, stored, now_ms)
                     is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
+                    # A value that has only just expired is still served, to replace a subscriber's older event.
                     is_served = value.is_alive(now_ms - CORRECTION_MS) and not is_revoked
                     if not is_served:
                         value = replace(value, payload=b"")
@@ -235,30 +258,35 @@ class RetainedServer:
                     size += value.size
         return ServerReply(request.ticket, now_ms, values=values, cursors=cursors)
 
-    def _with_corrected_ttl(self, number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
+    def _with_corrected_ttl(self, shard_number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
         """Return ``value`` with a longer ttl if the shared clock has jumped forward since the value was written.
 
         The value would otherwise expire early. The weak store counts ttls on a clock without jumps, so it knows how
-        much time is really left.
+        much time is really left. For example, if the shared clock jumps by an hour, a ttl of 10 minutes becomes 70.
         """
         if not value.ttl_ms:
             return value
-        own_ms = self._store.ttls.now_ms()
-        items = self._indexes[number].shard.part(KEY_PREFIX + value.topic, ItemKind.REGISTER, value.key.encode())
+        store_now_ms = self._store.ttls.now_ms()
+        items = self._indexes[shard_number].shard.part(KEY_PREFIX + value.topic, ItemKind.REGISTER, value.key.encode())
         ttl_ms = value.ttl_ms
         for item in items.values():
-            left_ms = self._store.ttls.left_ms(number, item.dot)
+            left_ms = self._store.ttls.left_ms(shard_number, item.dot)
             # If the store is not counting this ttl, as after a restart, use an expiry that it has corrected earlier.
-            was_postponed = item.expires_ms > milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
+            original_expires_ms = milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
+            was_postponed = item.expires_ms > original_expires_ms
             if left_ms is None and was_postponed:
-                left_ms = item.expires_ms - max(own_ms, now_ms)
+                left_ms = item.expires_ms - max(store_now_ms, now_ms)
             if left_ms is not None:
                 # The item outlives its value by ``TOMBSTONE_MS``.
                 value_expires_ms = now_ms + left_ms - TOMBSTONE_MS
                 ttl_ms = max(ttl_ms, value_expires_ms - value.ordered_at_us // 1000)
-        if ttl_ms <= value.ttl_ms + CLOCK_TOLERANCE_US // 1000:
+
+        has_clock_jumped = ttl_ms > value.ttl_ms + CLOCK_TOLERANCE_US // 1000
+        if not has_clock_jumped:
             return value
         return replace(value, ttl_ms=min(ttl_ms, MAX_MILLISECONDS))
+
+    # -- writing -------------------------------------------------------------------------------------------------------
 
     async def _write(self, node_id: str, request: WriteValues) -> ServerReply:
         """Store a node's own values that the policy allows. The reply lists those whose registers have no payload."""
@@ -270,23 +298,32 @@ class RetainedServer:
         shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
         unstored = []
         if shards:
-            numbers = dict.fromkeys(shards.values())
-            await self._update_indexes(numbers)
+            shard_numbers = dict.fromkeys(shards.values())
+            await self._update_indexes(shard_numbers)
             values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
-            superseded = [self._put(shards[value.topic], value) for value in values]
+            superseded = []
+            for value in values:
+                loser = self._store_if_newest(shards[value.topic], value)
+                if loser is not None:
+                    superseded.append(loser)
+
+            # A publisher must keep a value in its own memory if the store has no payload for it.
             for value in values:
                 stored = self._indexes[shards[value.topic]].get((value.topic, value.key))
                 if stored is None or not stored.payload:
                     unstored.append(replace(value, payload=b""))
-            for number in numbers:
-                self._report_size(number)
+            for shard_number in shard_numbers:
+                self._report_size(shard_number)
             await self._store.flushed()
-            self._notify_publishers(filter(None, superseded))
+            self._notify_publishers(superseded)
         return ServerReply(request.ticket, self._clock.now_us() // 1000, values=unstored)
 
-    def _put(self, number: int, value: RetainedValue) -> RetainedValue | None:
-        """Store a value unless its register has a newer one. Returns the loser, if it is from another publisher."""
-        index = self._indexes[number]
+    def _store_if_newest(self, shard_number: int, value: RetainedValue) -> RetainedValue | None:
+        """Store a value unless its register has a newer one.
+
+        If the two values are from different publishers, return the older one, whose publisher must be told to drop it.
+        """
+        index = self._indexes[shard_number]
         register = value.topic, value.key
         stored = index.get(register)
         now_us = self._clock.now_us()
@@ -299,10 +336,7 @@ class RetainedServer:
                 return None
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us)
         elif stored is not None:
-            # A time in the future comes from a wrong clock, and says nothing about the order.
-            times_us = stored.ordered_at_us, stored.published_at_ms * 1000
-            plausible_us = next((time_us for time_us in times_us if time_us <= now_us + CLOCK_TOLERANCE_US), 0)
-            if ordered_at_us < plausible_us:
+            if ordered_at_us < _plausible_time_us(stored, now_us):
                 return value
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored
@@ -312,11 +346,11 @@ class RetainedServer:
             return None
         payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
         value = replace(value, ordered_at_us=ordered_at_us, payload=payload)
-        self._write_register(number, value, now_us // 1000)
+        self._write_register(shard_number, value, now_us // 1000)
         index.set(register, value)
         return superseded
 
-    def _write_register(self, number: int, value: RetainedValue, now_ms: int) -> None:
+    def _write_register(self, shard_number: int, value: RetainedValue, now_ms: int) -> None:
         """Write the store's item, which expires ``TOMBSTONE_MS`` after the value. ``now_ms`` is the shared time."""
         store = self._store
         expires_ms = 0  # By default, the item never expires.
@@ -325,12 +359,12 @@ class RetainedServer:
         elif value.ttl_ms:
             expires_ms = min(value.ordered_at_us // 1000, now_ms) + value.ttl_ms + TOMBSTONE_MS
         key = KEY_PREFIX + value.topic
-        shard = self._indexes[number].shard
-        own_ms = store.ttls.follow_clock()
+        shard = self._indexes[shard_number].shard
+        store_now_ms = store.ttls.follow_clock()
         item = shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), store.stamp(), expires_ms)
         if expires_ms:
-            store.ttls.start(number, key, item, own_ms + expires_ms - now_ms)
-        store.wrote(store.uses[number], key)
+            store.ttls.start(shard_number, key, item, store_now_ms + expires_ms - now_ms)
+        store.wrote(store.uses[shard_number], key)
 
     def _notify_publishers(self, superseded: Iterable[RetainedValue]) -> None:
         """Have publishers drop these values, which they would otherwise keep offering to late subscribers."""
@@ -343,9 +377,9 @@ class RetainedServer:
             if node_id in table.nodes and table.is_present(node_id):
                 self._channel.send(node_id, ValuesSuperseded(incarnation, values))
 
-    def _report_size(self, number: int) -> None:
-        index = self._indexes[number]
-        source = f"shard {number}"
+    def _report_size(self, shard_number: int) -> None:
+        index = self._indexes[shard_number]
+        source = f"shard {shard_number}"
         if index.size < NEARLY_FULL * MAX_SHARD_BYTES:
             self._runtime.incidents.end(IncidentKind.RETAINED_LIMIT, source=source)
             return

@@ -229,8 +229,8 @@ async def test_a_dead_letter_that_could_not_be_written_is_written_before_what_fo
 @pytest.mark.slow
 @in_loop
 async def test_without_that_order_the_message_is_gone(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    deleted = InboxUpdates.deleted
-    monkeypatch.setattr(InboxUpdates, "deleted", lambda updates, ended, error: deleted(updates, ended, None))
+    deleted = InboxUpdates.finish_deletion
+    monkeypatch.setattr(InboxUpdates, "finish_deletion", lambda updates, ended, error: deleted(updates, ended, None))
     assert await _letters_after_a_failure(home, monkeypatch) == []
 
 

@@ -54,6 +54,9 @@ AVOID_S: Final = 30.0  # A server that has declined or not answered is not used 
 
 # A span is identified by its receiving agent, its priority, and the number of its first message.
 SpanKey = tuple[int, int, int]
+# A copy on a former server is listed under its span's ``_identity`` if it may be reused, or else under an
+# ``_unmatchable_key``.
+CopyKey = tuple[str, int]
 
 
 class ForwardedSpan(Struct, eq=False):
@@ -64,7 +67,9 @@ class ForwardedSpan(Struct, eq=False):
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None
     is_in_journal: bool = False  # The span is being moved out of this node's own outbox, which still has it.
-    is_unreported: bool = False  # The server reports no progress for the span, because a process has restarted.
+    # The server has a copy from before a restart or an outage, and sends no progress reports for it. So this node
+    # cannot tell whether the span has been delivered.
+    is_unreported: bool = False
     ticket: str = ""  # The server knows its copy by this name, which is empty if there is no copy.
 
     @property
@@ -83,18 +88,21 @@ class Forwarder:
     This node still chooses the receivers and the ids, and the server reports the progress for the receipts. Without a
     server, the node's own outbox takes the messages, and those that still wait there go to the next server first.
 
-    A span passes through three collections. It is in ``_queue`` until it is sent, in ``_unconfirmed`` until the server
-    has stored it, and in ``_undelivered`` until the receiver's node has it.
+    A span passes through three collections:
 
-    If the server is lost, later messages must not overtake those that it has. So the undelivered spans are queued
-    again, ahead of the later ones. When that server returns, its copies are *recalled*: it is asked to delete them.
+    1. ``_queue``, until it is sent to the server.
+    2. ``_unconfirmed``, until the server has stored it. Its senders then get their receipts.
+    3. ``_undelivered``, until the receiver's node has it. Beyond ``WINDOW_BYTES``, the oldest spans are *evicted* from
+       memory, and exist only on the server.
 
-    A receiver older than version 0.8 would take the server for the sender. If such a node appears, the spans that it
-    could get are recalled, and sent from this node's outbox. The server first returns copies of the spans that are not
-    in memory, because they were too many, or an earlier process has sent them.
+    Three events take spans away from a server. In each case, its copies are *recalled*: it is asked to delete them.
 
-    Machines that are meant to stay up are preferred as servers. The node moves to one in the same way as it replaces a
-    lost server, but first asks the present server to pause, so that no message is delivered by both.
+    - The server is lost. Its spans return to the front of the queue, so that later messages cannot overtake them. The
+      recall follows when that server is back.
+    - A better server appears, on a machine that is more likely to stay up. The present server is asked to pause, so
+      that no message is delivered by both, and is then replaced like a lost one.
+    - A receiver older than version 0.8 appears, which would take the server for the sender. The spans that it could
+      get are sent from this node's own outbox instead. Those that are not in memory are first fetched from the server.
     """
 
     def __init__(
@@ -149,14 +157,13 @@ class Forwarder:
         self._undelivered_bytes = 0
 
         # -- copies on servers
-        # For each former server, these are the tickets to recall when it returns. A confirmed copy is listed under the
-        # span's ``_identity``, so that it can be reused. Any other copy is listed under (ticket, 0).
-        self._recalls: dict[str, dict[tuple[str, int], str]] = {}
+        # For each former server, these are the tickets of the copies that it still has.
+        self._tickets_to_recall: dict[str, dict[CopyKey, str]] = {}
         # Maps the ticket of each unanswered ``ServerRequest`` to the spans that it concerns.
         self._open_requests: dict[str, list[ForwardedSpan]] = {}
-        # For each receiver, this has one example of the spans that were evicted from memory. It is None while the
-        # server may have spans that this process knows nothing about.
-        self._evicted: dict[object, StoredSpan] | None = None
+        # One evicted span per receiver stays here, without payloads. That suffices to decide whether all of them may
+        # stay on the server. The field is None while the server may have spans that this process does not know.
+        self._evicted_samples: dict[object, StoredSpan] | None = None
 
         # -- the task
         self._is_leaving = False
@@ -198,20 +205,24 @@ class Forwarder:
         """
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
-        must_stay = bool(stored.origin) or self._locator.is_for_earlier_group(stored)
-        if not (must_stay or self._has_earlier_nodes):
+        would_hide_sender = bool(stored.origin) or self._locator.is_for_earlier_group(stored)
+        if not (would_hide_sender or self._has_earlier_nodes):
             return True
-        access = self._runtime.access
+        # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.
+        if self._is_leaving and self._is_deliverable_in_servers_name(stored):
+            return True
+        return not would_hide_sender and self._are_receivers_up_to_date(stored)
+
+    def _is_deliverable_in_servers_name(self, stored: StoredSpan) -> bool:
+        """Whether a receiver that takes the server for the sender could still decrypt and accept these messages."""
         is_sealed = stored.message_type >= SEALED
-        if self._is_leaving and not is_sealed:
-            # This node is leaving, so a message that stays here may be lost. Forward it although the receiver will see
-            # the wrong sender, unless the policy would then refuse it.
-            if access.enforced is None:
-                return True
-            is_own_event = stored.group and not stored.origin
-            if is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group):
-                return True
-        return not must_stay and self._are_receivers_up_to_date(stored)
+        if is_sealed:
+            return False
+        access = self._runtime.access
+        if access.enforced is None:
+            return True
+        is_own_event = bool(stored.group) and not stored.origin
+        return is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)
 
     def _are_receivers_up_to_date(self, stored: StoredSpan) -> bool:
         """Whether all possible receivers, present or absent, are known to run version 0.8 or later."""
@@ -290,14 +301,18 @@ class Forwarder:
             await self._process_queue_head()
             await self._recall_for_earlier_nodes()
 
-        may_move = self._may_move()
+        # Recalls and moves are safe only when the present server has confirmed every span. A move waits for that,
+        # whereas recalls are left to a later step.
+        may_move = self._may_move_to_better_server()
         if may_move:
             await self._wait_for_answers()
-        if self._link is not None and not self._unconfirmed:
-            for server in list(filter(self._locator.is_up, self._recalls)):
-                await self._recall_copies(server)
-            if may_move:
-                await self._move_to_better_server(self._link)
+        if self._link is None or self._unconfirmed:
+            return
+        returned_servers = list(filter(self._locator.is_up, self._tickets_to_recall))
+        for server in returned_servers:
+            await self._recall_copies(server)
+        if may_move:
+            await self._move_to_better_server(self._link)
 
     def _readmit_avoided_servers(self) -> None:
         """Make the servers eligible again that have been avoided for long enough."""
@@ -319,7 +334,7 @@ class Forwarder:
         """Ask a server that has returned to delete its copies. If that fails, it delivers duplicates with equal ids."""
         with suppress(PeerLost):
             link = self._link_to(former_server)
-            tickets = self._recalls.pop(former_server).values()
+            tickets = self._tickets_to_recall.pop(former_server).values()
             await self._send_request(link, list(tickets))
 
     async def _process_queue_head(self) -> None:
@@ -328,19 +343,25 @@ class Forwarder:
         else:
             await self._send(self._queue)
 
-    def _may_move(self) -> bool:
+    # -- moving to a better server -------------------------------------------------------------------------------------
+
+    def _may_move_to_better_server(self) -> bool:
         """Whether to try the move to a better server now."""
         if not self._better_server:
             return False
         can_move_backlog = self._better_server not in self._declining and self._runtime.clock() >= self._next_move_at
-        return can_move_backlog or all(span.is_unreported for span in self._undelivered.values())
+        return can_move_backlog or not self._has_backlog_to_move()
+
+    def _has_backlog_to_move(self) -> bool:
+        """Whether a new server would have to take over spans. Those without progress reports stay where they are."""
+        return not all(span.is_unreported for span in self._undelivered.values())
 
     async def _move_to_better_server(self, link: Outbox) -> None:
         """Move from the present server to a better one.
 
         If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
         """
-        if not all(span.is_unreported for span in self._undelivered.values()):
+        if self._has_backlog_to_move():
             ticket = self._new_ticket()
             self._is_paused = False
             self._next_move_at = self._runtime.clock() + AVOID_S
@@ -348,9 +369,11 @@ class Forwarder:
             if not self._is_paused:
                 return
             # A recall ends the pause, so there must be one even if all messages have been delivered.
-            self._recalls.setdefault(self._server, {})[ticket, 0] = ticket
+            self._tickets_to_recall.setdefault(self._server, {})[_unmatchable_key(ticket)] = ticket
         self._give_up_server()
         self._wakeup.set()
+
+    # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
 
     def _stays_here(self, span: ForwardedSpan) -> bool:
         """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
@@ -362,14 +385,13 @@ class Forwarder:
             return
         self._may_have_new_receivers = False
         await self._wait_for_answers()
-        may_leave_evicted = self._evicted is not None and all(map(self._can_forward, self._evicted.values()))
+        may_leave_evicted = self._evicted_samples is not None and all(
+            map(self._can_forward, self._evicted_samples.values())
+        )
         if not may_leave_evicted:
             await self._fetch_copies(self._link)
 
-        # Spans with the same receivers get the same decision.
-        samples = {_receivers(span.stored): span for span in self._undelivered.values()}
-        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
-        spans = [span for span in self._undelivered.values() if _receivers(span.stored) in wanted]
+        spans = self._spans_to_take_back()
         tickets: dict[str, list[ForwardedSpan]] = {}
         for span in spans:
             tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
@@ -379,7 +401,15 @@ class Forwarder:
         for span in reversed(spans):
             if not span.ticket:
                 self._queue_again(span)
+        # The fetched copies may have filled the memory beyond its limit.
         self._evict()
+
+    def _spans_to_take_back(self) -> list[ForwardedSpan]:
+        """Return the undelivered spans that the server may no longer deliver."""
+        # Spans with the same receivers get the same decision, so only one of them is checked.
+        samples = {_receivers_key(span.stored): span for span in self._undelivered.values()}
+        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
+        return [span for span in self._undelivered.values() if _receivers_key(span.stored) in wanted]
 
     async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
         """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``."""
@@ -391,7 +421,7 @@ class Forwarder:
     async def _fetch_copies(self, link: Outbox) -> None:
         """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
         known = {span.ticket for span in self._undelivered.values()}
-        known.update(self._recalls.get(self._server, {}).values())
+        known.update(self._tickets_to_recall.get(self._server, {}).values())
         # ``receive_copies`` fills this list while the request is open.
         copies: list[ForwardedSpan] = []
         await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
@@ -400,7 +430,7 @@ class Forwarder:
             self._outbox.number(span.stored)
             self._undelivered_bytes += span.cost_bytes
         self._undelivered = {span.key: span for span in copies} | self._undelivered
-        self._evicted = {}
+        self._evicted_samples = {}
 
     def _new_ticket(self) -> str:
         return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
@@ -424,13 +454,18 @@ class Forwarder:
         if self._has_mesh_changed or self._queue:
             self._wakeup.set()
 
+    # -- choosing a server, and giving it up ---------------------------------------------------------------------------
+
     def _choose_server(self) -> None:
         """Choose a server, or note a better one. All nodes of a machine prefer the same ones, also after a restart."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
         self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
         machine, _, _ = self._runtime.node_id.partition("/")
         # A machine has the tier of its best node, which comes last in this order.
-        tiers = {machine_of(record.node_id): _tier(record) for record in sorted(records, key=_tier, reverse=True)}
+        tiers = {
+            machine_of(record.node_id): _uptime_tier(record)
+            for record in sorted(records, key=_uptime_tier, reverse=True)
+        }
 
         def rank(record: NodeRecord) -> tuple[object, ...]:
             # The node with the machine's name is the most likely to keep running.
@@ -475,7 +510,7 @@ class Forwarder:
 
     def _give_up_server(self) -> None:
         """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
-        recalls = self._recalls.setdefault(self._server, {})
+        recalls = self._tickets_to_recall.setdefault(self._server, {})
         # The server has confirmed these copies, so they can be reused if it becomes the server again.
         confirmed = [
             span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests
@@ -485,7 +520,7 @@ class Forwarder:
         # The server may or may not have the following copies, so they can only be recalled.
         being_recalled = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
         uncertain = *self._unconfirmed.values(), *being_recalled
-        recalls |= {(span.ticket, 0): span.ticket for span in uncertain}
+        recalls |= {_unmatchable_key(span.ticket): span.ticket for span in uncertain}
 
         # Spans without progress reports are not sent again, because they may have been delivered long ago.
         left_with_server = {span: None for span in confirmed if span.is_unreported}
@@ -496,18 +531,21 @@ class Forwarder:
         self._undelivered_bytes = sum(span.cost_bytes for span in left_with_server)
         self._unconfirmed = {}
         self._open_requests = {}
-        self._evicted = None
+        self._evicted_samples = None
         self._link = None
         self._has_mesh_changed = True
+
+    # -- sending spans -------------------------------------------------------------------------------------------------
 
     async def _forward_own_journal(self) -> None:
         """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
 
         def is_wanted(stored: StoredSpan) -> bool:
-            # A running node distributes its held events itself, and those copies are then forwarded.
+            # ``HELD`` marks events for queue groups that are not known yet (``groups/held.py``). A running node keeps
+            # those, and later forwards the copies that it makes of them.
             return (self._is_leaving or stored.to_agent != HELD) and self._can_forward(stored)
 
-        async with self._outbox.assigner.holding(is_wanted, deletes=True) as rows:
+        async with self._outbox.assigner.locked_rows(is_wanted, deletes=True) as rows:
             async for spans in with_payloads(self._outbox.table, rows):
                 queue = deque(ForwardedSpan(stored, is_in_journal=True) for stored in spans)
                 while queue:
@@ -516,6 +554,7 @@ class Forwarder:
                 await self._wait_for_answers()
         if not rows:
             return
+        # The rows are deleted now. Count their spans against the outbox's limit again, like any other forwarded span.
         for span in self._undelivered.values():
             if span.is_in_journal:
                 span.is_in_journal = False
@@ -526,7 +565,7 @@ class Forwarder:
         self._check_server()
         batch = self._outbox.forwarded_batch([])
         certificate = self._registry.certificate_of(self._runtime.node_id) or b""
-        recalls = self._recalls.get(self._server, {})
+        recalls = self._tickets_to_recall.get(self._server, {})
         if not self._unconfirmed:
             self._renew_deadline()
         room = BATCH_BYTES
@@ -612,8 +651,10 @@ class Forwarder:
         while self._undelivered_bytes > WINDOW_BYTES:
             span = next(iter(self._undelivered.values()))
             self._next_move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
-            if self._evicted is not None:
-                self._evicted[span.stored.target or span.stored.to_agent] = structs.replace(span.stored, payloads=None)
+            if self._evicted_samples is not None:
+                self._evicted_samples[span.stored.target or span.stored.to_agent] = structs.replace(
+                    span.stored, payloads=None
+                )
             self._remove_undelivered(span.key)
 
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
@@ -663,7 +704,7 @@ class Forwarder:
                         future.set_exception(type(error)(*error.args))
 
 
-def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
+def _uptime_tier(record: NodeRecord) -> tuple[bool, bool, bool]:
     """Return a sort key that is lowest for the nodes that are most likely to stay up.
 
     Raft voters are preferred, because the mesh already depends on them.
@@ -675,12 +716,17 @@ def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
     return refuses_to_vote, may_leave, has_no_raft_replica
 
 
-def _identity(stored: StoredSpan) -> tuple[str, int]:
+def _unmatchable_key(ticket: str) -> CopyKey:
+    """Return the key for a copy that must not be reused. It equals no ``_identity``, because no span is empty."""
+    return ticket, 0
+
+
+def _identity(stored: StoredSpan) -> CopyKey:
     """Identify a span by its first id and its length, which stay the same when it is renumbered."""
     return stored.message_id, len(stored.senders)
 
 
-def _receivers(stored: StoredSpan) -> tuple[object, ...]:
+def _receivers_key(stored: StoredSpan) -> tuple[object, ...]:
     """Return a key that is equal for spans that the same agents may receive."""
     return stored.target or stored.to_agent, stored.group
 

@@ -169,11 +169,11 @@ class ForwardingServer:
             if not was_sent:
                 raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
 
-        # Check first whether the node has any spans here. ``holding`` delays all assignments, and most nodes that ask
-        # have only just started.
+        # Check first whether the node has any spans here. ``locked_rows`` delays all assignments, and most nodes that
+        # ask have only just started.
         has_backlog = any(node_id in backlog.origins for backlog in outbox.backlogs.all.values())
         if has_backlog or any(map(is_wanted, outbox.all_stored())):
-            async with outbox.assigner.holding(is_wanted, deletes=False) as rows:
+            async with outbox.assigner.locked_rows(is_wanted, deletes=False) as rows:
                 async for spans in with_payloads(outbox.table, rows):
                     queue = deque(spans)
                     while queue:
@@ -230,7 +230,7 @@ async def _recall(outbox: DurableOutbox, node_id: str, recalled: set[str]) -> se
         return span.origin == node_id and ticket_of(span) in recalled
 
     with suppress(JournalError):
-        async with outbox.assigner.holding(is_wanted, deletes=True) as rows:
+        async with outbox.assigner.locked_rows(is_wanted, deletes=True) as rows:
             outbox.postpone_earlier_versions()
             return set(map(ticket_of, rows))
     # The journal has failed, and may have deleted some spans. Report all as deleted, so that the sender sends them

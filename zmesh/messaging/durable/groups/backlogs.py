@@ -9,6 +9,11 @@ This module uses these terms:
   place after a deploy changed the topic pattern.
 - A *provisional* copy of an event is stored for a group that may have been replaced. The copy is dropped once the
   replacement is certain.
+- A row's *head* is its metadata, without the payloads.
+
+For example, 1,000 events are published to a queue whose only member has a prefetch of 10. About ten go directly to that
+member, and the others are stored under the queue's address. Whenever the member has room again, ``choose`` picks the
+oldest rows, and ``Assigner`` moves them into the member's sequence.
 """
 
 from __future__ import annotations
@@ -34,8 +39,10 @@ from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
 from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.effects import OutboxKey
 
-PAGE_ROWS: Final = 128  # One step reads or assigns at most this many rows, so it never holds up the event loop.
-LEAVING_ROWS: Final = 4096  # A node that leaves has little time, so it needs fewer commits for its backlogs.
+# A step normally reads this many rows, so that it never holds up the event loop.
+PAGE_ROWS: Final = 128
+# No step assigns more rows than this. Only a leaving node, which has little time, reads so many at once.
+MAX_STEP_ROWS: Final = 4096
 PAGE_BYTES: Final = 4 * 1024 * 1024  # A step assigns no further rows once their payloads have this size.
 MAX_NAMED: Final = 3  # A problem's description names at most this many messages.
 
@@ -60,7 +67,7 @@ class QueueBacklog:
         self.removed = 0  # This many rows have been removed so far.
         # While this is true, each message id ends with the message's number in this backlog, so ``holds`` needs no
         # search.
-        self.has_own_ids = True
+        self.ids_match_numbers = True
         self.payload_bytes = 0
         self.last = 0  # The newest message has this number.
         self.oldest: list[StoredSpan] = []  # The list has at least one row, and at most ``MAX_NAMED``.
@@ -78,7 +85,7 @@ class QueueBacklog:
 
     @property
     def progress(self) -> tuple[object, ...]:
-        """A value that changes whenever rows are read, passed or removed."""
+        """A value that changes whenever rows are read, skipped or removed."""
         return self.removed, *((cursor.after, len(cursor.ahead)) for cursor in self.cursors.values())
 
     @property
@@ -93,23 +100,26 @@ class QueueBacklogs:
     A backlog is a sequence of the outbox whose receiver is the queue's address. It is never sent. An event leaves it
     once, for a member's sequence, so members can come and go without any cost for the events that still wait. After a
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
-    events that match no pattern are passed only once.
+    no group has to skip the same event twice.
 
-    Held events (``held.py``) are a backlog without heirs. ``DurableOutbox`` and ``Assigner`` commit the rows, and
-    call ``add`` and ``remove`` afterwards.
+    The events for groups that are not known yet (``held.py``) form a backlog without heirs, under the address ``HELD``.
+
+    ``DurableOutbox`` and ``Assigner`` commit the rows, and call ``add`` and ``remove`` afterwards.
     """
 
     def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
         self._spans = spans
         self._table = spans.table
         self._shipper = shipper
-        self._work = shipper.backlog
+        # The workload counts the unfinished events of each member, and of each queue's address. Its set ``awaited``
+        # has the members whose next free room is promised to older events.
+        self._workload = shipper.backlog
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
         # These backlogs have work to do, because they have heirs, or their group has ended.
         self._active: dict[QueueBacklog, None] = {}
         # One transaction assigns at most this many rows. The limit shrinks while commits fail.
-        self._max_assigned_rows = LEAVING_ROWS
+        self._max_assigned_rows = MAX_STEP_ROWS
 
     def add(self, stored: StoredSpan) -> None:
         """Count a committed row."""
@@ -117,16 +127,18 @@ class QueueBacklogs:
         if backlog is None:
             backlog = self.all[stored.to_agent, stored.priority] = QueueBacklog(stored)
             self._active[backlog] = None
+        # The outbox has counted the bare payloads. ``remove`` will subtract the size of the encoded row, which can be
+        # larger, so add the difference now.
         size = size_in_row(stored)
         self._spans.held_bytes += size - stored.payload_bytes
         stored.payloads = None
         backlog.count += len(stored.senders)
-        self._work.reserve(stored.to_agent, len(stored.senders))
+        self._workload.reserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes += size
         backlog.last = stored.last
         if stored.origin:
             backlog.origins.add(stored.origin)
-        backlog.has_own_ids = backlog.has_own_ids and stored.message_id.endswith(f":{stored.first:x}")
+        backlog.ids_match_numbers = backlog.ids_match_numbers and stored.message_id.endswith(f":{stored.first:x}")
         if len(backlog.oldest) < MAX_NAMED:
             backlog.oldest.append(stored)
 
@@ -139,14 +151,16 @@ class QueueBacklogs:
         for backlog in backlogs:
             heirs = self._locator.heirs(backlog.queue)
             ending = self._locator.ending_of(backlog.queue)
+
+            # Search from the start again if an event that was skipped may now have a taker.
             topics = [heir.without_members() for heir in heirs]
             has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
-            # Search from the start again if an event that was skipped may now have a taker.
             has_new_ending = ending is not backlog.ending
             may_be_allowed_now = backlog.has_skipped_forbidden and heirs != backlog.heirs
             if has_new_topics or has_new_ending or may_be_allowed_now:
                 backlog.cursors.clear()
                 backlog.has_skipped_forbidden = False
+
             backlog.heirs = heirs
             backlog.ending = ending
             if heirs or ending:
@@ -155,35 +169,43 @@ class QueueBacklogs:
                 self._active.pop(backlog, None)
         return sorted(self._active, key=lambda backlog: (-backlog.priority, backlog.oldest[0].timestamp_ms))
 
+    # -- where new events go -------------------------------------------------------------------------------------------
+
     def must_wait(self, stored: StoredSpan) -> bool:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
-        has_backlog = self._work.work_of(address_of(stored.target)) > 0
-        is_claimed_by_backlog = stored.to_agent in self._work.awaited
-        return has_backlog or is_claimed_by_backlog or self._work.room(stored.to_agent) <= 0
+        has_backlog = self._workload.work_of(address_of(stored.target)) > 0
+        is_claimed_by_backlog = stored.to_agent in self._workload.awaited
+        return has_backlog or is_claimed_by_backlog or self._workload.room(stored.to_agent) <= 0
 
     def is_catching_up(self, stored: StoredSpan) -> bool:
-        """Whether the member that was chosen for new events has room for their queue's whole backlog too."""
+        """Whether the backlog ahead of these new events is about to empty, because their member has room for all of it.
+
+        The outbox then delays the new events briefly, so that they need not pass through the backlog.
+        """
         address = address_of(stored.target)
-        if stored.to_agent in (address, HELD):
+        has_member = stored.to_agent not in (address, HELD)
+        if not has_member:
             return False
-        waiting = self._work.work_of(address)
-        if not 0 < waiting <= self._work.room(stored.to_agent):
+        waiting = self._workload.work_of(address)
+        if not 0 < waiting <= self._workload.room(stored.to_agent):
             return False
         backlog = self.all.get((address, stored.priority))
         return backlog is None or not backlog.has_skipped_forbidden
+
+    # -- choosing members for waiting events ---------------------------------------------------------------------------
 
     async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
         """Choose members of an heir for the next rows of a backlog, and reserve their room.
 
         Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
         """
-        free = [agent_id for agent_id in heir.members if agent_id not in self._work.awaited]
+        free = [agent_id for agent_id in heir.members if agent_id not in self._workload.awaited]
         if backlog.is_searched(heir.pattern) or not free:
             return []
         # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
         # below.
-        self._work.awaited.update(free)
-        if all(self._work.room(agent_id) <= 0 for agent_id in free):
+        self._workload.awaited.update(free)
+        if all(self._workload.room(agent_id) <= 0 for agent_id in free):
             return []
 
         cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
@@ -192,7 +214,8 @@ class QueueBacklogs:
         size = 0
         while ahead and size < PAGE_BYTES and len(chosen) < self._max_assigned_rows:
             stored = ahead[0]
-            if heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is not heir:
+            is_for_this_heir = heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is heir
+            if not is_for_this_heir:
                 ahead.popleft()
                 continue
             members = self._locator.allowed(stored, heir.members)
@@ -200,27 +223,27 @@ class QueueBacklogs:
                 backlog.has_skipped_forbidden = True
                 ahead.popleft()
                 continue
-            member = self._work.least_busy(agent_id for agent_id in members if agent_id in free)
+            member = self._workload.least_busy(agent_id for agent_id in members if agent_id in free)
             if member is None:
                 # No member has room. The row stays at the cursor for the next call.
                 break
             chosen.append((stored, member))
-            self._work.reserve(member, len(stored.senders))
+            self._workload.reserve(member, len(stored.senders))
             size += stored.payload_bytes
             ahead.popleft()
-        return await self._copies(backlog, chosen) if chosen else []
+        return await self._copy_for_members(backlog, chosen) if chosen else []
 
     async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
         """Return the cursor's next rows. If it has none, read a page, and drop its obsolete provisional copies."""
         if not cursor.ahead:
             last = backlog.last
-            limit = LEAVING_ROWS if self._work.is_draining else PAGE_ROWS
+            limit = MAX_STEP_ROWS if self._workload.is_draining else PAGE_ROWS
             page = await self.heads(backlog, cursor.after, limit)
             cursor.after = page[-1].last if page else last
             unwanted: list[StoredSpan] = []
             for stored in page:
-                has_ended = backlog.queue.unless_replaced_by and self._locator.ending_of(backlog.queue, stored.group)
-                if has_ended:
+                is_provisional = backlog.queue.unless_replaced_by != ""
+                if is_provisional and self._locator.ending_of(backlog.queue, stored.group):
                     unwanted.append(stored)
                 else:
                     cursor.ahead.append(stored)
@@ -232,7 +255,7 @@ class QueueBacklogs:
         page: list[StoredSpan] = await wait_for_callback(partial(self._table.heads, backlog.sequence, after, limit))
         return [stored for stored in page if stored.last <= backlog.last]
 
-    async def _copies(
+    async def _copy_for_members(
         self, backlog: QueueBacklog, chosen: list[tuple[StoredSpan, int]]
     ) -> list[tuple[StoredSpan, StoredSpan]]:
         """Read the payloads of (row, member) pairs, and return (row, copy) pairs. A damaged row counts as lost."""
@@ -244,10 +267,12 @@ class QueueBacklogs:
                 copy.to_agent = member
                 copies.append((stored, copy))
             else:
-                self._work.unreserve(member, len(stored.senders))
+                self._workload.unreserve(member, len(stored.senders))
                 self._shipper.lose_damaged(sent_span(stored), stored)
                 self.remove(backlog, stored)
         return copies
+
+    # -- searching and removing rows -----------------------------------------------------------------------------------
 
     async def drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
         """Delete rows that no group needs any more."""
@@ -276,10 +301,10 @@ class QueueBacklogs:
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
         """Stop counting a row that is deleted."""
         # A commit has succeeded, so the limit that ``retry`` has lowered may grow again.
-        self._max_assigned_rows = min(2 * self._max_assigned_rows, LEAVING_ROWS)
+        self._max_assigned_rows = min(2 * self._max_assigned_rows, MAX_STEP_ROWS)
         backlog.removed += 1
         backlog.count -= len(stored.senders)
-        self._work.unreserve(stored.to_agent, len(stored.senders))
+        self._workload.unreserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes -= stored.payload_bytes
         self._spans.held_bytes -= stored.payload_bytes
         if not backlog.count:
@@ -301,20 +326,20 @@ class QueueBacklogs:
             backlog.oldest = oldest
         elif backlog.count and backlog.last == last:
             self._spans.held_bytes -= backlog.payload_bytes
-            self._work.unreserve(backlog.address, backlog.count)
+            self._workload.unreserve(backlog.address, backlog.count)
             backlog.count = 0
             self._end(backlog)
 
     def _end(self, backlog: QueueBacklog) -> None:
         del self.all[backlog.sequence]
         self._active.pop(backlog, None)
-        self._work.awaited.difference_update(member for heir in backlog.heirs for member in heir.members)
+        self._workload.awaited.difference_update(member for heir in backlog.heirs for member in heir.members)
 
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""
         for backlog in list(self.all.values()):
             after = 0
-            if backlog.has_own_ids:
+            if backlog.ids_match_numbers:
                 # The id ends with the message's number, so only one page needs to be read.
                 _, _, number = message_id.rpartition(":")
                 after = int(number, 16) - 1
@@ -324,5 +349,5 @@ class QueueBacklogs:
                     break
                 if any(message_id in stored.ids() for stored in page):
                     return True
-                after = backlog.last if backlog.has_own_ids else page[-1].last
+                after = backlog.last if backlog.ids_match_numbers else page[-1].last
         return False

@@ -80,6 +80,12 @@ class GroupDirectory:
     few **keepers**: it exchanges its table with them once, and after that they pass each other every change. All nodes
     choose the same keepers from the same members, and prefer those whose record says that they have a copy. So a new
     node finds the table as long as any node with a copy is running. If too few have one, other nodes become keepers.
+
+    A publisher must know whether its table may be incomplete. ``is_cut_off`` says so in three cases:
+
+    - The node has lost its quorum: too many of the machines that it remembers are unreachable.
+    - The node is new, so it remembers nothing, but a keeper reports having no quorum. It may have joined a minority.
+    - The node has asked the keepers, and none has answered.
     """
 
     def __init__(
@@ -109,9 +115,13 @@ class GroupDirectory:
         self._signer = signer
         self._quorum = GroupQuorum(plane.runtime, registry, home, absence_s)
         self._announce_copy = announce_copy
+        self._has_disk = announce_copy is not None
 
+        # -- this node's copy
         self._is_loaded = False  # The records in the journal have been read.
         self._is_announced = False  # This node's record says that it has a copy.
+
+        # -- its view of the mesh
         # Once any node has a directory, a timer runs ``_check``. Until then, a change of the mesh only schedules
         # ``_count_machines``.
         self._is_checking = False
@@ -119,7 +129,9 @@ class GroupDirectory:
         self._has_finished_discovery = False
         # This is true once the node has reason to believe that it sees the whole mesh. A node that remembers no keepers
         # from an earlier run must first ask some.
-        self._is_informed = self._quorum.was_informed
+        self._has_seen_whole_mesh = self._quorum.was_informed
+
+        # -- replication
         self._keepers: list[str] = []
         self._keepers_version = OUTDATED  # The keepers were chosen from this version of the member table.
         self._followed: dict[str, _FollowedKeeper] = {}
@@ -130,22 +142,26 @@ class GroupDirectory:
         self._unsaved: dict[Key, None] = {}
         # This task ends when all changes so far are stored and passed on.
         self._last_propagation: asyncio.Task[None] | None = None
+
+        # -- the groups that this node serves
         # Maps each local agent that serves a group to that group.
-        self._members: dict[int, Key] = {}
-        # Maps each predecessor of those groups to the time since which it has had no member.
+        self._local_members: dict[int, Key] = {}
+        # Maps each group that one of those replaces to the time since which it has had no member.
         self._unserved_since: dict[Key, float] = {}
+
         plane.dispatcher.register_control(ShareGroups, self._receive_groups)
         plane.dispatcher.register_control(AskGroups, self._receive_question)
         plane.links.on_renewed.append(lambda node_id: self._follow_again([node_id]))
         plane.dispatcher.on_session_lost.append(lambda node_id, *_: self._follow_again([node_id]))
         self._runtime.access.on_policy.append(lambda: self._follow_again(list(self._followed)))
-        if announce_copy is not None:
+        if self._has_disk:
             registry.table.on_change.append(self._notice_change)
 
     def _notice_change(self, node_id: str) -> None:
-        """Update the quorum when a member changes.
+        """Schedule an update of the quorum, because a node has joined, left or changed its record.
 
-        Every node tracks its quorum, since it may publish after a restart, and a group may begin while it is down.
+        Even a node that uses no durable group tracks its quorum. It may publish after its next restart, and must then
+        know how large the mesh should be.
         """
         node = self._registry.table.nodes.get(node_id)
         if self._is_checking or (node is not None and node.record.client):
@@ -166,7 +182,7 @@ class GroupDirectory:
 
     async def load(self) -> None:
         """Open the journal, and read the records in it. Raises ``JournalError``."""
-        if not self._is_loaded and self._announce_copy is not None:
+        if not self._is_loaded and self._has_disk:
             stored = await self._durable.stored_groups()
             self._is_loaded = True
             for group in stored:
@@ -190,11 +206,11 @@ class GroupDirectory:
                 self._quorum.expect_another_machine()
                 self._keepers_version = OUTDATED
         # The keepers may change during the wait, which starts further exchanges.
-        while exchanges := self._follow():
+        while exchanges := self._follow_keepers():
             await asyncio.wait(exchanges)
-        self._is_informed = self._is_informed or not self.is_cut_off
+        self._has_seen_whole_mesh = self._has_seen_whole_mesh or not self.is_cut_off
 
-    def _follow(self) -> list[asyncio.Task[None]]:
+    def _follow_keepers(self) -> list[asyncio.Task[None]]:
         """Begin to follow the keepers. Returns the exchanges that have not ended."""
         self._update_keepers()
         exchanges = []
@@ -223,12 +239,15 @@ class GroupDirectory:
         has_waited_too_long = self._quorum.is_overdue and self._peers.is_complete()
         is_up_to_date = self._keepers_version == table.version
         if is_up_to_date and has_waited_too_long:
+            # The absent machines have not returned in time. Continue with those that are present.
             self._quorum.give_up()
         elif is_up_to_date and not is_confirmed:
+            # Nothing has changed since the last call.
             return
 
         self._keepers_version = table.version
         self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
+        # Forget the followed nodes that are down or have restarted.
         self._followed = {
             name: keeper for name, keeper in self._followed.items() if self._is_up(name, keeper.incarnation)
         }
@@ -240,8 +259,12 @@ class GroupDirectory:
 
     @property
     def _may_be_in_minority(self) -> bool:
-        """Whether this node may have joined a minority: it is not informed yet, and a keeper reports no quorum."""
-        return not self._is_informed and False in map(self._reported_quorums.get, self._keepers)
+        """Whether this node has never seen the whole mesh, and a keeper says that it does not see it either."""
+        if self._has_seen_whole_mesh:
+            return False
+        # Each report is True, False, or None for unknown. Only a definite "no quorum" counts.
+        reports = map(self._reported_quorums.get, self._keepers)
+        return False in reports
 
     @property
     def is_cut_off(self) -> bool:
@@ -281,7 +304,7 @@ class GroupDirectory:
     async def _exchange(self, node_id: str) -> None:
         """Ask a node for its directory, and wait up to ``ANSWER_S``. A later answer is still processed."""
         asking = self._runtime.tasks.spawn(self._ask(node_id, follows=True))
-        await self._while_up(node_id, asyncio.wait([asking]), ANSWER_S)
+        await self._await_while_up(node_id, asyncio.wait([asking]), ANSWER_S)
 
     async def _ask(self, node_id: str, *, follows: bool) -> None:
         """Wait until a node has stored and passed on what it was sent, or its session has ended.
@@ -292,23 +315,25 @@ class GroupDirectory:
         with suppress(NetworkError):
             report = await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
             self._reported_quorums[node_id] = report.has_quorum
-            if report.has_quorum and (self._quorum.is_lost or not self._is_informed):
-                self._is_informed = True
+            if report.has_quorum and (self._quorum.is_lost or not self._has_seen_whole_mesh):
+                self._has_seen_whole_mesh = True
                 self._update_keepers(is_confirmed=True)
             self._quorum.save_soon(is_doubted=self._may_be_in_minority)
 
     async def _ask_keepers(self) -> None:
         keepers = [node_id for node_id in self._keepers if node_id in self._reported_quorums]
         await asyncio.gather(
-            *(self._while_up(keeper, self._ask(keeper, follows=False), ANSWER_S) for keeper in keepers)
+            *(self._await_while_up(keeper, self._ask(keeper, follows=False), ANSWER_S) for keeper in keepers)
         )
 
-    async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
+    async def _await_while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
         """Await ``work``, but give up silently after the timeout, or when the node is gone."""
         is_down = partial(self._registry.table.is_gone, node_id)
         timeout_s = self._runtime.with_min_wait(timeout_s)
         with suppress(NetworkError):
             await race(work, self._registry.table.wait_at_most(is_down, timeout_s, "no answer about durable groups"))
+
+    # -- answering other nodes -----------------------------------------------------------------------------------------
 
     def _receive_question(self, outbox: Outbox, question: AskGroups) -> None:
         self._runtime.tasks.spawn(self._answer(outbox, question))
@@ -333,7 +358,7 @@ class GroupDirectory:
         has_quorum: bool | None = None  # A node that has not confirmed its mesh does not know.
         if self._quorum.is_lost:
             has_quorum = False
-        elif self._is_informed:
+        elif self._has_seen_whole_mesh:
             has_quorum = True
         if outbox.closed is None:
             outbox.append_control(GroupsReport(question.ticket, has_quorum=has_quorum))
@@ -342,7 +367,7 @@ class GroupDirectory:
 
     def _receive_groups(self, outbox: Outbox, shared: ShareGroups) -> None:
         node_id = outbox.origin.node_id
-        self._apply([group for group in shared.groups if self._may_share(node_id, group)], node_id)
+        self._merge_and_share([group for group in shared.groups if self._may_share(node_id, group)], node_id)
 
     def _may_share(self, node_id: str, group: DurableGroup) -> bool:
         """Whether the sender or the author of a record may subscribe to its pattern, or may administer the mesh."""
@@ -364,7 +389,7 @@ class GroupDirectory:
         group = replace(group, author=self._node_id, certificate=self._registry.certificate_of(self._node_id) or b"")
         return replace(group, signature=self._signer.sign(signed_part(group)))
 
-    def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
+    def _merge_and_share(self, groups: Sequence[DurableGroup], source: str = "") -> None:
         """Merge records into the table, then store and pass on those that have changed it.
 
         ``source`` is the node that sent the records. If it is empty, this node has made them, and signs them.
@@ -382,7 +407,10 @@ class GroupDirectory:
             return
         self._unsaved |= dict.fromkeys(group.key for group in merged)
         self._announce_copy_once()
+        self._pass_on(merged, source)
 
+    def _pass_on(self, merged: list[DurableGroup], source: str) -> None:
+        """Send changed records to the nodes that need them, and begin to store them."""
         # Listeners get every change. A change from a keeper goes to the other keepers only if this node is one too.
         self._prune_listeners()
         receivers = dict.fromkeys(self._listeners)
@@ -402,7 +430,7 @@ class GroupDirectory:
     async def _propagate(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
         """Wait until a change is stored and sent to ``receivers``, and until the ``earlier`` change is too."""
         flushes = [
-            self._while_up(node_id, self._rpc.link_to(node_id).flush_control_messages(), FORWARD_S)
+            self._await_while_up(node_id, self._rpc.link_to(node_id).flush_control_messages(), FORWARD_S)
             for node_id in receivers
         ]
         await asyncio.gather(self._save(), *flushes)
@@ -416,7 +444,7 @@ class GroupDirectory:
     async def _save(self) -> None:
         keys = self._unsaved
         self._unsaved = {}
-        if not keys or self._announce_copy is None:
+        if not keys or not self._has_disk:
             return
         try:
             await self.load()
@@ -437,7 +465,7 @@ class GroupDirectory:
 
     async def _commit(self, groups: Sequence[DurableGroup]) -> None:
         """Make a change, and wait until the keepers have stored it, and their listeners have it."""
-        self._apply(groups)
+        self._merge_and_share(groups)
         if groups:
             await asyncio.gather(self._wait_until_propagated(), self._ask_keepers())
 
@@ -459,11 +487,22 @@ class GroupDirectory:
         await self.load()
         await self.learn()
         now_ms = self._runtime.wall_ms()
-        machine = machine_of(self._node_id)
-        own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms, is_revision_8=True)
+        pattern, queue = key
+        own = DurableGroup(
+            pattern,
+            queue,
+            changed_ms=now_ms,
+            state=GroupState.ACTIVE,
+            successor="",
+            since_ms=now_ms,
+            function=function,
+            machine=machine_of(self._node_id),
+            seen_ms=now_ms,
+            is_revision_8=True,
+        )
         is_new = key not in self.table.records or self.table.records[key].has_ended
-        changes = self.table.begin(own, set(self._members.values()), former_pattern)
-        self._members[agent_id] = key
+        changes = self.table.begin(own, set(self._local_members.values()), former_pattern)
+        self._local_members[agent_id] = key
         await self._commit(changes or self.table.confirm(key, now_ms))
         if is_new and self.is_cut_off:
             self._runtime.tasks.spawn(self._report_until_registered(key))
@@ -472,7 +511,6 @@ class GroupDirectory:
                 "the mesh has reached its limit of %d durable queue groups, so only publishers that meet a member keep "
                 "events for the group %r of %r: delete unused groups with 'zmesh topics PATTERN --delete QUEUE'"
             )
-            pattern, queue = key
             logger.warning(text, MAX_GROUPS, queue, pattern)
         return key in self.table.records
 
@@ -489,21 +527,24 @@ class GroupDirectory:
 
     def end(self, agent_id: int) -> None:
         """Record that an agent here was closed. Its group stays."""
-        self._members.pop(agent_id, None)
+        self._local_members.pop(agent_id, None)
 
     def is_served(self, key: Key) -> bool:
         """Whether a group has a member on a node that is up."""
         return any(self._is_up(node_id) for _, node_id, _ in self._registry.members(key))
 
     def _check(self, now: float) -> float:
-        """Follow new keepers, keep this node's groups alive, and end the groups that they replace."""
+        """Follow new keepers, keep this node's groups alive, and end the groups that they replace.
+
+        Returns when to call this again. The timer turns ``now`` into its shortest interval, ``CHECK_S``.
+        """
         self._update_keepers()
         if self._is_announced:
-            self._follow()
-        if not self._members:
+            self._follow_keepers()
+        if not self._local_members:
             return inf
         now_ms = self._runtime.wall_ms()
-        own = dict.fromkeys(self._members.values())
+        own = dict.fromkeys(self._local_members.values())
         changes = [change for key in own for change in self.table.confirm(key, now_ms)]
 
         # A predecessor ends when it has no member left: at once after a rolling deploy, otherwise after a delay.
@@ -516,7 +557,7 @@ class GroupDirectory:
         for group in unserved:
             if group.state is GroupState.ROLLING or now - self._unserved_since[group.key] >= PRESUMED_S:
                 changes.append(changed(group, now_ms, state=GroupState.REPLACED))
-        self._apply(changes)
+        self._merge_and_share(changes)
         seen_s = SEEN_MS / 1000
         return now if unserved else now + seen_s / 2
 

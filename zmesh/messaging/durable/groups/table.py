@@ -32,19 +32,29 @@ LOOP_PREFIX: Final = "@"
 
 
 class GroupTable:
-    """One copy of the directory. Copies converge, because ``merge`` keeps the greater of two records.
+    """One node's replica of the directory.
 
-    A deploy that changes a pattern creates a new group, the *successor* of the old one. A pattern and a queue name do
-    not show whether two overlapping groups are versions of one subscriber, or two services. So a new group replaces an
-    overlapping one with the same queue name in only two cases:
+    Replicas converge, because the last writer wins: of two records for a group, ``merge`` keeps the one with the later
+    ``changed_ms``. The methods for subscribing do not change the table, but return the records to merge.
 
-    - Both have the same function, or a supervisor says that one subscriber replaces the other. The old group is ROLLING
-      for as long as it has members, and an event that matches both patterns is stored once.
-    - Both belong to one program on one machine, and the old group has no member. It is PRESUMED_REPLACED for a few
-      seconds, in case it is only starting late. Its copies from that time are provisional.
+    Most of this class deals with deploys. Suppose that a subscriber's pattern changes from ``orders.*`` to
+    ``orders.>``. That creates a new group, the *successor*, which should inherit the events that wait for the old one.
+    But two overlapping groups with the same queue name could also be separate services. The old group's state says
+    what is known:
 
-    The old group is then REPLACED, and the successor's members handle the matching events of its backlog. Only
-    ``merge`` changes the table: the other methods return the records to merge.
+    ACTIVE
+        Nothing replaces the group.
+    ROLLING
+        The group still has members, but is certainly being replaced: the successor has the same function, or a
+        supervisor has said so. An event that matches both patterns is stored once.
+    PRESUMED_REPLACED
+        The group has no member, and the same program on the same machine has started an overlapping group. The old
+        subscriber may only be starting late, so for a few seconds, both groups get a copy. The old group's copy is
+        *provisional*: it is dropped if the presumption proves right.
+    REPLACED
+        The successor's members handle the matching events of the group's backlog.
+    DELETED
+        An operator has deleted the group, and its backlog is dropped.
     """
 
     def __init__(
@@ -102,6 +112,7 @@ class GroupTable:
     def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
         """The queues that get a copy of an event. ``others`` are matching queues that are known to have members."""
         live = (key for key in self._index.match(topic) if self.is_live(self.records[key], now_ms))
+        # Each key is a group that needs the event, and its value is the queue for which that copy is stored.
         chosen: dict[Key, GroupQueue] = {}
         for key in dict.fromkeys((*live, *others)):
             group = self.records.get(key)
@@ -110,7 +121,8 @@ class GroupTable:
                 continue
             successor = self.successor_of(key)
             if successor is not None:
-                # The old group gets the only copy, because that copy can follow to the successor later.
+                # The two groups share one copy. Store it for the old group, because a copy can pass from there to the
+                # successor, but not the other way.
                 chosen[successor] = GroupQueue(*key)
             else:
                 chosen.setdefault(key, GroupQueue(*key))
@@ -124,13 +136,16 @@ class GroupTable:
         """
         heirs = [heir for key in served for heir in self.heirs(GroupQueue(*key))]
         groups = [self.records[key] for key in heirs if key in self.records]
-        have_it = set(heirs) | {(group.successor, group.queue) for group in groups}
-        return [
-            target
-            for target in self.targets(topic, (), published_ms)
-            if have_it.isdisjoint(self.heirs(target))
-            and self.records[target.pattern, target.name].since_ms <= published_ms
-        ]
+        # ``heirs`` leaves out successors that are only presumed, so add those.
+        successors = {(group.successor, group.queue) for group in groups}
+        supplied = set(heirs) | successors
+
+        missed = []
+        for target in self.targets(topic, (), published_ms):
+            lacks_copy = supplied.isdisjoint(self.heirs(target))
+            if lacks_copy and self.records[target.pattern, target.name].since_ms <= published_ms:
+                missed.append(target)
+        return missed
 
     def successor_of(self, key: Key) -> Key | None:
         """The group whose members handle this group's events if it has no member itself."""
@@ -146,6 +161,7 @@ class GroupTable:
         while key is not None and key not in seen:
             pattern, _ = key
             if pattern == target.unless_replaced_by:
+                # A provisional copy never passes to the presumed successor, which gets copies of its own.
                 return
             seen[key] = None
             yield key
@@ -193,26 +209,22 @@ class GroupTable:
             # The group continues, and at most its function's name changes.
             return [changed(known, now_ms, function=own.function)] if _is_renamed(known, own.function) else []
 
-        # The group is new, or begins again. Find the groups that it replaces, by the two cases in the class docstring.
+        # The group is new, or begins again. Find the groups that it replaces, certainly or presumably.
         overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
-        versions = []
-        for old in overlapping:
-            has_same_function = own.function and old.function == own.function
-            is_named_by_supervisor = former_pattern in (old.pattern, old.successor)
-            if has_same_function or is_named_by_supervisor:
-                # ``confirm`` recognizes versions by their function.
-                versions.append(replace(old, function=own.function))
-        changes = []
-        for old in versions:
-            state = GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED
-            changes.append(changed(old, now_ms, state=state))
-        if not versions:
-            abandoned = self._abandoned_by_program(own, overlapping)
-            changes = [changed(old, now_ms, state=GroupState.PRESUMED_REPLACED) for old in abandoned]
+        earlier_versions = _earlier_versions(own, overlapping, former_pattern)
+        replaced = []
+        if earlier_versions:
+            for old in earlier_versions:
+                state = GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED
+                replaced.append(changed(old, now_ms, state=state, successor=own.pattern))
+        else:
+            for old in self._unserved_of_same_program(own, overlapping):
+                replaced.append(changed(old, now_ms, state=GroupState.PRESUMED_REPLACED, successor=own.pattern))
 
-        since_ms = min(group.since_ms for group in (own, *versions))
+        # The group counts as having existed since its earliest version.
+        since_ms = min(group.since_ms for group in (own, *earlier_versions))
         own = replace(own, changed_ms=max(now_ms, _next_changed_ms(known)), since_ms=since_ms)
-        return [own, *(replace(old, successor=own.pattern) for old in changes)]
+        return [own, *replaced]
 
     def _is_rollback(self, group: DurableGroup, former_pattern: str | None) -> bool:
         """Whether a new member of an old group undoes a deploy: the new version is being replaced, or runs nowhere."""
@@ -220,7 +232,7 @@ class GroupTable:
             return False
         return group.successor == former_pattern or not self._is_served((group.successor, group.queue))
 
-    def _abandoned_by_program(self, own: DurableGroup, candidates: list[DurableGroup]) -> Iterator[DurableGroup]:
+    def _unserved_of_same_program(self, own: DurableGroup, candidates: list[DurableGroup]) -> Iterator[DurableGroup]:
         """Yield the candidates that belong to the same program and machine as ``own``, and have no member."""
         # A function's name begins with its module, or with the command of a loop.
         program, _, _ = own.function.partition(":")
@@ -249,7 +261,7 @@ class GroupTable:
                 return [changed(group, now_ms, state=GroupState.ROLLING)]
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
 
-        # A record from an earlier version is refreshed at once, to show that a current member serves the group.
+        # A record from zmesh 0.7 is refreshed at once, to show that a member of 0.8 or later now serves the group.
         if now_ms - group.seen_ms < SEEN_MS and group.is_revision_8:
             return []
         next_seen_ms = min(group.seen_ms + 1, MAX_NUMBER)
@@ -259,6 +271,22 @@ class GroupTable:
         """The groups that these groups have replaced, or are about to replace."""
         groups = (self.records[key] for key in self._with_successor)
         return [group for group in groups if (group.successor, group.queue) in keys]
+
+
+def _earlier_versions(
+    new: DurableGroup, candidates: list[DurableGroup], former_pattern: str | None
+) -> list[DurableGroup]:
+    """Return the candidates that certainly belong to the same subscriber as ``new``.
+
+    The results carry the new function's name, by which ``GroupTable.confirm`` later recognizes them as versions.
+    """
+    versions = []
+    for old in candidates:
+        has_same_function = new.function and old.function == new.function
+        is_named_by_supervisor = former_pattern in (old.pattern, old.successor)
+        if has_same_function or is_named_by_supervisor:
+            versions.append(replace(old, function=new.function))
+    return versions
 
 
 def _is_renamed(group: DurableGroup, function: str) -> bool:

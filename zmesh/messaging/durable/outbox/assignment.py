@@ -2,6 +2,9 @@
 
 A *work item* is a message that any of several agents may handle. A queue group's *backlog* is its events that have no
 member yet, and the backlog's *heirs* are the groups whose members may take them (``groups/backlogs.py``).
+
+Each *row* of the outbox holds a *span*, which is a run of consecutive messages. A *sequence* is all rows for one agent
+at one priority. To *ship* a span means to send it to its agent's node.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.protocol.control import GroupState
+from zmesh.messaging.protocol.durable.effects import SentSpan
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -35,8 +39,8 @@ ARRIVAL_S: Final = 2.0
 class SpanWriter(Protocol):
     """Adds rows to the outbox. ``DurableOutbox`` implements it."""
 
-    def submit_whole(self, stored: StoredSpan) -> asyncio.Future[Receipt]: ...
-    def submit_complete(self, span: SubmittedSpan) -> asyncio.Future[Receipt]: ...
+    def submit_and_reserve(self, stored: StoredSpan) -> asyncio.Future[Receipt]: ...
+    def submit_span(self, span: SubmittedSpan) -> asyncio.Future[Receipt]: ...
     def store(self, *, may_wait: bool = True) -> None: ...
     def number(self, stored: StoredSpan) -> str: ...
 
@@ -56,7 +60,7 @@ class Assigner:
 
     To *assign* a message is to move its row into the sequence of the agent that will handle it. That happens when a
     queue member has room for more of its backlog, and when the agent of a work item is lost. Forwarding suspends all
-    assignments while it moves rows to another node (``holding`` and ``paused``).
+    assignments while it moves rows to another node (``locked_rows`` and ``paused``).
     """
 
     def __init__(
@@ -75,13 +79,14 @@ class Assigner:
         self._table = spans.table
         self._shipper = shipper
         self._machine = shipper.machine
-        self._backlog = shipper.backlog
+        # The workload counts the unfinished work items of each agent.
+        self._workload = shipper.backlog
         self._locator = locator
-        self._work = work
+        self._work_queue = work
         self._renumberer = renumberer
         self.backlogs = QueueBacklogs(spans, shipper, locator)
         self.is_closed = False
-        # ``holding`` and ``paused`` take this lock. No work is assigned while it is locked.
+        # ``locked_rows`` and ``paused`` take this lock. No work is assigned while it is locked.
         self._pause_lock = asyncio.Lock()
         # This is set whenever an ack arrives, and when the task of ``_assign`` ends.
         self._progress_made = asyncio.Event()
@@ -95,7 +100,8 @@ class Assigner:
         self.assign_soon()
 
     def ack_arrived(self) -> None:
-        if self._backlog.awaited:
+        # The ack may have made room at a member for which older events are waiting.
+        if self._workload.awaited:
             self.assign_soon()
         self._progress_made.set()
 
@@ -105,19 +111,22 @@ class Assigner:
 
     async def drain_and_transfer(self) -> None:
         """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
-        self._backlog.is_draining = True
+        self._workload.is_draining = True
         self.assign_soon()
         while self._is_assigning or self._awaits_ack_of_queue_member():
             self._progress_made.clear()
             await self._progress_made.wait()
 
     def _awaits_ack_of_queue_member(self) -> bool:
-        members = (agent_id for agent_id, _, target in self._backlog.spans if is_queue(target))
+        members = (agent_id for agent_id, _, target in self._workload.spans if is_queue(target))
         return any(not self.is_away(member) and not self._machine.is_all_acked(member) for member in members)
 
+    # -- the task that assigns -----------------------------------------------------------------------------------------
+
     def assign_soon(self) -> None:
+        """Start the task if there is any work, or have the running task take one more step."""
         self._is_assignment_due = True
-        if not self._is_assigning and (self._backlog.spans or self.backlogs.all):
+        if not self._is_assigning and (self._workload.spans or self.backlogs.all):
             self._is_assigning = True
             self._runtime.tasks.spawn(self._assign())
 
@@ -125,16 +134,20 @@ class Assigner:
         """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
         try:
             while self._is_assignment_due and not (self.is_closed or self._pause_lock.locked()):
-                self._backlog.awaited.clear()
-                count = len(self._spans.stored)
-                plan = self._work.plan_for_lost_agents()
-                # Planning drops the spans of groups that have ended. After any such progress, run another step.
-                self._is_assignment_due = len(self._spans.stored) < count
+                # Each step decides afresh which members must keep their room for older events.
+                self._workload.awaited.clear()
+
+                # First move the work of lost agents. Another step follows if any span was dropped or moved. Planning
+                # itself drops the spans of groups that have ended.
+                spans_before = len(self._spans.stored)
+                plan = self._work_queue.plan_for_lost_agents()
+                self._is_assignment_due = len(self._spans.stored) < spans_before
                 if plan is not None:
                     await self.store_again(plan)
                     if any(span not in self._spans.stored for span, _ in plan.moves):
                         self._is_assignment_due = True
 
+                # Then fill the members' remaining room from the backlogs.
                 everywhere = self._has_mesh_changed
                 self._has_mesh_changed = False
                 for backlog in self.backlogs.find_heirs(everywhere=everywhere):
@@ -154,7 +167,7 @@ class Assigner:
         if backlog.ending is not None:
             page = await self.backlogs.heads(backlog, after=0, limit=PAGE_ROWS)
             await self.backlogs.drop(backlog, page, backlog.ending)
-        if not backlog.ending:
+        else:
             for heir in backlog.heirs:
                 moves = await self.backlogs.choose(backlog, heir)
                 if moves:
@@ -166,7 +179,11 @@ class Assigner:
         self._is_assignment_due = self._is_assignment_due or backlog.progress != progress_before
 
     async def _move(self, backlog: QueueBacklog, moves: list[tuple[StoredSpan, StoredSpan]]) -> None:
-        """Replace rows of a backlog by their copies for members in one transaction, and ship those."""
+        """Replace rows of a backlog in one transaction, and ship the new ones.
+
+        Each move is a row of the backlog, and its copy that is addressed to a member.
+        """
+        copies = [copy for _, copy in moves]
 
         def committed(done: Done[None], _: None, error: Exception | None) -> None:
             # Update the state in this callback, not after the await below. Otherwise a later commit, whose messages
@@ -183,7 +200,6 @@ class Assigner:
                 self._shipper.apply(self._machine.append(self._runtime.clock(), new), sends_now=True)
             done(None, error)
 
-        copies = [copy for _, copy in moves]
         try:
             if self._renumberer.is_running:
                 raise JournalError("no message can be assigned while others are renumbered")
@@ -193,7 +209,7 @@ class Assigner:
             await wait_for_callback(lambda done: self._table.move(rows, copies, partial(committed, done)))
         finally:
             for copy in copies:
-                self._backlog.unreserve(copy.to_agent, len(copy.senders))
+                self._workload.unreserve(copy.to_agent, len(copy.senders))
 
     async def store_again(self, plan: Reassignment) -> None:
         """Store work items in the sequences of their new agents. ``DurableOutbox`` then deletes the old spans."""
@@ -206,17 +222,20 @@ class Assigner:
                     stored = self._spans.stored.get(span)
                     if span not in payloads or stored is None:
                         continue
-                    for part in self._work.unfinished_parts(span, plan.after):
+                    for part in self._work_queue.unfinished_parts(span, plan.after):
                         moved = stored.part(part.first, part.last, payloads[span])
                         moved.to_agent = new_agent
-                        commits.append(self._writer.submit_complete(SubmittedSpan(moved, replaces=span)))
+                        commits.append(self._writer.submit_span(SubmittedSpan(moved, replaces=span)))
                 self._writer.store(may_wait=False)
                 await asyncio.gather(*commits, return_exceptions=True)
         finally:
-            self._work.end_reassignment(plan)
+            self._work_queue.end_reassignment(plan)
 
     async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
-        """Store the held events for the queues that ``targets_of`` names, and delete them. Raises ``JournalError``."""
+        """Pass on the events that were held for unknown groups during a partition (``groups/held.py``).
+
+        Each is copied for the queues that ``targets_of`` names, and is then deleted. Raises ``JournalError``.
+        """
         held_backlogs = [backlog for backlog in self.backlogs.all.values() if backlog.address == HELD]
         for backlog in held_backlogs:
             while rows := await self.backlogs.heads(backlog, 0, MOVED_AT_ONCE):
@@ -227,15 +246,16 @@ class Assigner:
                         continue
                     for target in targets_of(stored):
                         copy = _copy_for_queue(stored, payloads[stored.row], target)
-                        commits.append(self._writer.submit_whole(copy))
+                        commits.append(self._writer.submit_and_reserve(copy))
                 await asyncio.gather(*commits)
+                # Unlike DELETED, REPLACED drops the rows without reporting them as lost.
                 await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
             await self.backlogs.find_oldest(backlog)
 
     # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
 
     @asynccontextmanager
-    async def holding(
+    async def locked_rows(
         self, is_wanted: Callable[[StoredSpan], bool], *, deletes: bool
     ) -> AsyncIterator[list[StoredSpan]]:
         """Yield the wanted rows, oldest first, and assign nothing meanwhile.
@@ -247,21 +267,15 @@ class Assigner:
             try:
                 await read_payloads(self._table, [])  # After this barrier, every message with a number is committed.
                 await self._wait_for_present_agents()
-                spans = []
-                for span, stored in self._spans.stored.items():
-                    must_stay = deletes and not self._is_delivery_stopped(span.to_agent)
-                    if not must_stay and is_wanted(stored):
-                        spans.append(span)
-                waiting: list[tuple[QueueBacklog, StoredSpan]] = []
-                for backlog in list(self.backlogs.all.values()):
-                    waiting += [(backlog, row) async for row in self.backlogs.rows(backlog) if is_wanted(row)]
+                spans = self._find_for_agents(is_wanted, only_stopped=deletes)
+                waiting = await self._find_in_backlogs(is_wanted)
 
                 # Some spans may have ended while the backlogs were read.
                 remaining = [self._spans.stored[span] for span in spans if span in self._spans.stored]
                 yield remaining + [row for _, row in waiting]
                 if deletes:
                     for span in spans:
-                        self._work.remove(span)
+                        self._work_queue.remove(span)
                     await self.backlogs.delete(waiting)
             finally:
                 self._runtime.loop.call_soon(self.assign_soon)
@@ -273,10 +287,25 @@ class Assigner:
             try:
                 await self._wait_for_assignments()
                 await self._wait_for_present_agents()
-                unacked = (span for span in self._spans.stored if span not in self._backlog.assigned)
+                unacked = (span for span in self._spans.stored if span not in self._workload.assigned)
                 yield [self._spans.stored[span] for span in unacked if not self._is_delivery_stopped(span.to_agent)]
             finally:
                 self._runtime.loop.call_soon(self.assign_soon)
+
+    def _find_for_agents(self, is_wanted: Callable[[StoredSpan], bool], *, only_stopped: bool) -> list[SentSpan]:
+        """Return the wanted spans that have an agent. ``only_stopped`` leaves out those that are being delivered."""
+        spans = []
+        for span, stored in self._spans.stored.items():
+            must_stay = only_stopped and not self._is_delivery_stopped(span.to_agent)
+            if not must_stay and is_wanted(stored):
+                spans.append(span)
+        return spans
+
+    async def _find_in_backlogs(self, is_wanted: Callable[[StoredSpan], bool]) -> list[tuple[QueueBacklog, StoredSpan]]:
+        found: list[tuple[QueueBacklog, StoredSpan]] = []
+        for backlog in list(self.backlogs.all.values()):
+            found += [(backlog, row) async for row in self.backlogs.rows(backlog) if is_wanted(row)]
+        return found
 
     async def _wait_for_present_agents(self) -> None:
         """Wait for the messages in transit, which must arrive before later ones that take another path."""

@@ -69,8 +69,12 @@ class DurableOutbox:
     numbered and committed together, and only then do their senders get receipts. From there on the ``Shipper`` sends
     them, also after a restart, until the receiving node has committed them too.
 
-    Everything that adds rows to the outbox goes through this class: new messages, replayed dead letters, and work items
-    that the ``Assigner`` moves. Used on the loop's thread.
+    Everything that adds rows to the outbox goes through this class, on the loop's thread. There are two ways in:
+
+    - ``submit``, and its fast path ``append``, take one new message. They add it to the *open* span of its sequence,
+      which grows until the tick ends.
+    - ``submit_span`` takes a whole span of existing messages: replayed dead letters, messages that are forwarded
+      between nodes, or work items that the ``Assigner`` moves.
     """
 
     def __init__(
@@ -99,19 +103,22 @@ class DurableOutbox:
         self._spans = OutboxSpans(runtime.loop, self.table)
         self._shipper = Shipper(runtime, self._spans, locator, self.producer_id, link_to, loopback)
         self.machine = self._shipper.machine
-        self._backlog = self._shipper.backlog
+        # The workload counts the unfinished work items of each agent.
+        self._workload = self._shipper.backlog
         self._receipts = self.receipts = self._shipper.receipts
         self.acks = acks
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
-        self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
-        self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work, locator)
+        self._work_queue = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
+        self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work_queue, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
+
         self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
         self._open_spans: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
         self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
-        self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work, self._renumberer)
+
+        self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work_queue, self._renumberer)
         self.backlogs = self.assigner.backlogs
 
         # These spans of an earlier process wait here until ``start``.
@@ -144,7 +151,7 @@ class DurableOutbox:
         self._spans.flush()
         self.kept.store_progress()
 
-    # -- storing -------------------------------------------------------------------------------------------------------
+    # -- submitting new messages ---------------------------------------------------------------------------------------
 
     def submit(
         self, from_agent: int, to_agent: int, payload: bytes, options: SendOptions, target: str, group: str = ""
@@ -153,6 +160,8 @@ class DurableOutbox:
 
         ``target`` is a result of ``encode_target``, or "" for a message to this agent alone. ``group`` is where the
         message was published.
+
+        This runs for every message, so its three steps are not separate functions.
         """
         size = len(payload)
         tracing = self._runtime.tracing
@@ -163,7 +172,7 @@ class DurableOutbox:
             self.check_room(size)
         spans.held_bytes += size
 
-        # Begin a new span unless the message can share the row of the previous one.
+        # 1. Decide whether the message can join the open span of its sequence.
         event_id = options.event_id
         span = self._open_spans.get((to_agent, priority))
         shares_row = False
@@ -176,6 +185,8 @@ class DurableOutbox:
             is_traced = trace is not None or stored.trace is not None
             mixes_sealed_senders = options.is_sealed and stored.senders[0] != from_agent
             shares_row = has_same_header and not (is_full or is_traced or mixes_sealed_senders)
+
+        # 2. If not, open a new span.
         if span is None or not shares_row:
             wall_ms = self._runtime.wall_ms()
             expires_ms = wall_ms + options.ttl_ms if options.ttl_ms else 0
@@ -206,19 +217,20 @@ class DurableOutbox:
                 receiver = address_of(target) if target and to_agent != HELD else to_agent
                 stored.message_id = f"{event_id.producer_id:012x}:{receiver:x}:{priority}:{event_id.number:x}"
             span = self._open_spans[to_agent, priority] = SubmittedSpan(stored, options)
-            self._submit(span)
+            self._add_to_next_commit(span)
             rules_out_append = target or group or trace is not None or options.is_sealed
             if rules_out_append:
                 self._extendable.pop(to_agent, None)
             else:
                 self._extendable[to_agent] = span
 
+        # 3. Add the message to the span.
         if event_id is not None:
             # The ids within a span are consecutive, so only the event with the next id may join this span.
             next_id = EventId(event_id.producer_id, event_id.number + 1)
             span.options = msgspec.structs.replace(options, event_id=next_id)
         if target:
-            self._backlog.reserve(to_agent, 1)
+            self._workload.reserve(to_agent, 1)
         span.room_bytes -= size + RECORD_BYTES
         span.stored.senders.append(from_agent)
         span.stored.payloads.append(payload)  # type: ignore[union-attr]  # a span has its payloads until it is stored
@@ -261,20 +273,22 @@ class DurableOutbox:
         """Whether the outbox, with ``size`` more bytes, stays below the fraction 1 / ``share`` of its limit."""
         return (self.held_bytes + size) * share <= self._limit_bytes
 
+    # -- submitting existing messages ----------------------------------------------------------------------------------
+
     def resend_dead_letter(self, letter: StoredSpan, to_agent: int, target: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the agent that has failed. It keeps its id."""
-        return self.submit_whole(resent_span(letter, to_agent, self._runtime.wall_ms(), target))
+        return self.submit_and_reserve(resent_span(letter, to_agent, self._runtime.wall_ms(), target))
 
     def send_unsent(self, letter: StoredSpan) -> asyncio.Future[Receipt]:
         """Store a dead letter of ``InboxTable.dead_letter_unsent`` for the agent that it was meant for."""
-        return self.submit_whole(unsent_span(letter))
+        return self.submit_and_reserve(unsent_span(letter))
 
     def take_over(self, received: StoredSpan, to_agent: int) -> asyncio.Future[Receipt]:
         """Store work items from this node's inbox for another agent, on behalf of their sender. They keep their ids."""
         stored = msgspec.structs.replace(
             received, to_agent=to_agent, origin=received.sender_node, from_node="", is_reassignable=False
         )
-        return self.submit_whole(stored)
+        return self.submit_and_reserve(stored)
 
     def adopt(
         self, span: StoredSpan, *, has_receipts: bool = False, on_outcome: OnSpanOutcome | None = None
@@ -284,27 +298,30 @@ class DurableOutbox:
         if is_queue(stored.target) and stored.to_agent != HELD:
             members = self._locator.allowed(stored, self._locator.workers(stored))
             stored.to_agent = min(members, key=self.work_of, default=address_of(stored.target))
+        # A submission with options counts as new, so ``_commit`` may still redirect it to its queue's backlog.
         submitted = SubmittedSpan(stored, SendOptions())
         submitted.is_adopted = True
         submitted.on_outcome = on_outcome
         submitted.former_numbers = sent_span(span) if has_receipts else None
-        return self.submit_whole(stored, submitted)
+        return self.submit_and_reserve(stored, submitted)
 
-    def submit_whole(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
-        """Like ``submit_complete``, and count work items against their agent's prefetch limit."""
-        future = self.submit_complete(submitted or SubmittedSpan(stored))
+    def submit_and_reserve(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
+        """Like ``submit_span``, and count work items against their agent's prefetch limit."""
+        future = self.submit_span(submitted or SubmittedSpan(stored))
         if stored.target:
-            self._backlog.reserve(stored.to_agent, len(stored.senders))
+            self._workload.reserve(stored.to_agent, len(stored.senders))
         return future
 
-    def submit_complete(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
+    def submit_span(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
         """Submit a span to which no messages are added. It has one future for all of them."""
         self._spans.held_bytes += span.stored.payload_bytes
         span.futures.append(self._runtime.loop.create_future())
-        self._submit(span)
+        self._add_to_next_commit(span)
         return span.futures[0]
 
-    def _submit(self, span: SubmittedSpan) -> None:
+    # -- committing ----------------------------------------------------------------------------------------------------
+
+    def _add_to_next_commit(self, span: SubmittedSpan) -> None:
         if not self._submitted:
             self._runtime.loop.call_soon(self.store)
         if span.stored.expires_ms:
@@ -323,10 +340,9 @@ class DurableOutbox:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
-        events = [
-            submission.stored for submission in submitted if submission.options and is_queue(submission.stored.target)
-        ]
-        if may_wait and any(map(self.backlogs.is_catching_up, events)):
+        # Only new and adopted messages have options. All others must go to the agent that was chosen for them.
+        new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
+        if may_wait and any(map(self.backlogs.is_catching_up, new_events)):
             self._runtime.loop.call_later(CATCH_UP_S, partial(self.store, may_wait=False))
             return
         self._submitted = []
@@ -334,6 +350,7 @@ class DurableOutbox:
         self._extendable.clear()
         self._published_ms = 0
 
+        # An ephemeral machine stores its messages on a permanent one if it can (``forwarding/``).
         if self.divert is not None:
             staying = []
             for span in submitted:
@@ -347,16 +364,14 @@ class DurableOutbox:
 
     def _commit(self, submitted: list[SubmittedSpan]) -> None:
         """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
-        events = [
-            submission.stored for submission in submitted if submission.options and is_queue(submission.stored.target)
-        ]
+        new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
         # Release all reservations first, so that each span is checked only against the spans before it.
-        for stored in events:
-            self._backlog.unreserve(stored.to_agent, len(stored.senders))
-        for stored in events:
+        for stored in new_events:
+            self._workload.unreserve(stored.to_agent, len(stored.senders))
+        for stored in new_events:
             if stored.to_agent != HELD and self.backlogs.must_wait(stored):
                 stored.to_agent = address_of(stored.target)
-            self._backlog.reserve(stored.to_agent, len(stored.senders))
+            self._workload.reserve(stored.to_agent, len(stored.senders))
         for span in submitted:
             span.id_prefix = self.number(span.stored)
         try:
@@ -365,7 +380,10 @@ class DurableOutbox:
             self._committed(submitted, error)
 
     def number(self, stored: StoredSpan) -> str:
-        """Give messages the next numbers of their sequence, and ids if they have none. Returns new ids' prefix."""
+        """Give messages the next numbers of their sequence, and ids if they have none.
+
+        A new id is ``producer:agent:priority:number``. Returns its prefix, which is all but the number.
+        """
         payloads = stored.payloads or []
         sequence = stored.to_agent, stored.priority
         stored.first = self.table.last_numbers[sequence] + 1
@@ -378,6 +396,7 @@ class DurableOutbox:
         stored.oldest = self._shipper.oldest(*sequence) or stored.first
         if stored.target:
             stored.node = self._locator.home_of(stored.to_agent) or ""
+
         if self._locator.lacks_producer_ids(stored.to_agent):
             source = self._journal_id[:6].hex()  # Earlier versions look up a message by this prefix.
         else:
@@ -391,7 +410,7 @@ class DurableOutbox:
         work = [submission for submission in submitted if submission.stored.target]
         for submission in work:
             if submission.replaces is None:  # For reassigned spans, ``WorkQueue.end_reassignment`` does this.
-                self._backlog.unreserve(submission.stored.to_agent, len(submission.stored.senders))
+                self._workload.unreserve(submission.stored.to_agent, len(submission.stored.senders))
         if error is not None:
             self._fail(submitted, error)
             return
@@ -402,8 +421,10 @@ class DurableOutbox:
         # Give out the receipts last, so that the batches leave before the senders continue.
         for submission, progress in accepted:
             progress.give_receipts(submission.futures)
-        # The receiver is a queue's address, or an agent that may have been lost since it was chosen.
-        if any(map(self.assigner.is_away, dict.fromkeys(submission.stored.to_agent for submission in work))):
+
+        # Work needs an agent if it has gone to a backlog, or if its agent was lost during the commit.
+        receivers = dict.fromkeys(submission.stored.to_agent for submission in work)
+        if any(map(self.assigner.is_away, receivers)):
             self.assigner.assign_soon()
 
     def _track(
@@ -451,7 +472,7 @@ class DurableOutbox:
                 new.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
-            self._work.reassigned(before, parts)
+            self._work_queue.reassigned(before, parts)
         return new, accepted
 
     def _fail(self, submitted: Iterable[SubmittedSpan], error: Exception) -> None:
@@ -470,7 +491,7 @@ class DurableOutbox:
         """
         stored = submitted.stored
         if stored.target:
-            self._backlog.unreserve(stored.to_agent, len(stored.senders))
+            self._workload.unreserve(stored.to_agent, len(stored.senders))
         prefix = self.number(stored)
         return self._receipts.add(sent_span(stored), prefix)
 
@@ -485,13 +506,13 @@ class DurableOutbox:
         """Return a batch without spans. If it has ``tickets``, it is a ``ServerRequest``."""
         return ForwardedBatch(self._journal_id, messages=[], producer_id=self.producer_id, recalled=tickets)
 
-    # -- events --------------------------------------------------------------------------------------------------------
+    # -- changes of the mesh, timers and acks --------------------------------------------------------------------------
 
     def mesh_changed(self) -> None:
         """React to agents that have moved or gone, and to connections that are lost."""
         self._shipper.mesh_changed()
         self.assigner.mesh_changed()
-        self._work.report_moved_away()
+        self._work_queue.report_moved_away()
 
     def handle_timeout(self, now: float) -> float:
         """Expire messages, check the links, and reassign work if that is due. Returns when to call this again."""
@@ -499,15 +520,15 @@ class DurableOutbox:
         if due is not None and due <= now:
             self._shipper.apply(self.machine.handle_timeout(now))
         self._shipper.check_links()
-        has_work = bool(self.backlogs.all) or self._work.has_work
-        has_begun_check = has_work and self._work.begin_check(now)
+        has_work = bool(self.backlogs.all) or self._work_queue.has_work
+        has_begun_check = has_work and self._work_queue.begin_check(now)
         if has_begun_check:
-            self._work.reclaim()
+            self._work_queue.reclaim()
             self.kept.find_stranded(now)
-            self._backlog.update_prefetch()
-            self._work.poll_assigned_work(now)
+            self._workload.update_prefetch()
+            self._work_queue.poll_assigned_work(now)
             self.assigner.mesh_changed()  # The directory and the members' reports change without notice.
-        return earliest(self.machine.next_deadline(), self._work.check_at if has_work else None)
+        return earliest(self.machine.next_deadline(), self._work_queue.check_at if has_work else None)
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
@@ -515,15 +536,16 @@ class DurableOutbox:
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
         for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
             self._receipts.ended(span, outcome, error)
-        self._work.receive_progress(node_id, ack)
+        self._work_queue.receive_progress(node_id, ack)
+        # A node *releases* work that waits behind a slow item, so that idle agents can have it (``work_queue.py``).
         for released in ack.released:
             if self._locator.home_of(released.to_agent) != node_id:
                 continue
-            plan = self._work.plan_for_released(released)
+            plan = self._work_queue.plan_for_released(released)
             if plan:
                 self._runtime.tasks.spawn(self.assigner.store_again(plan))
         if ack.asked:
-            self._work.receive_questions(node_id, ack.asked)
+            self._work_queue.receive_questions(node_id, ack.asked)
         self.assigner.ack_arrived()
         if self.kept.awaits_acks:
             self.kept.receive_ack(node_id, ack)
@@ -535,16 +557,16 @@ class DurableOutbox:
         for acked in ack.acked:
             # An ack for an unsent number reveals a conflict. That happens if the receiver has no producer ids, or if
             # this process's memory was restored from a snapshot.
-            if not self._was_sent(node_id, acked.to_agent, acked.priority, acked.last):
+            if not self._is_plausible_ack(node_id, acked.to_agent, acked.priority, acked.last):
                 self._renumberer.resolve_conflict(node_id, acked.to_agent, acked.priority, first=0, last=acked.last)
 
         if ack.acked or ack.duplicates:
             positions = [(acked.to_agent, acked.priority, acked.last) for acked in (*ack.duplicates, *ack.acked)]
-            possible = (position for position in positions if self._was_sent(node_id, *position))
+            possible = (position for position in positions if self._is_plausible_ack(node_id, *position))
             self._shipper.apply(self.machine.acked(now, node_id, possible), assignee)
             latest = {(acked.to_agent, acked.priority): acked for acked in ack.acked}
             for acked in latest.values():
-                self._work.resend_lost(node_id, acked)
+                self._work_queue.resend_lost(node_id, acked)
 
         for conflict in ack.conflicts:
             if self.machine.max_sent_to(node_id, conflict.to_agent, conflict.priority) is not None:
@@ -552,12 +574,12 @@ class DurableOutbox:
                     node_id, conflict.to_agent, conflict.priority, conflict.first, conflict.last
                 )
         for gap in ack.gaps:
-            has_lost_stored_messages = self._work.resend_lost(node_id, gap)
+            has_lost_stored_messages = self._work_queue.resend_lost(node_id, gap)
             if not has_lost_stored_messages:
                 self._shipper.apply(self.machine.gap(now, node_id, gap.to_agent, gap.priority, gap.last), assignee)
 
-    def _was_sent(self, node_id: str, to_agent: int, priority: int, number: int) -> bool:
-        """Return False only if the sequence goes to ``node_id``, and has not been sent up to this number."""
+    def _is_plausible_ack(self, node_id: str, to_agent: int, priority: int, number: int) -> bool:
+        """Whether a node can have this message number. An ack from a node that is not the receiver is not checked."""
         max_sent = self.machine.max_sent_to(node_id, to_agent, priority)
         return max_sent is None or number <= max_sent
 
@@ -570,7 +592,7 @@ class DurableOutbox:
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished work items an agent has from this node."""
-        return self._backlog.work_of(agent_id)
+        return self._workload.work_of(agent_id)
 
     def all_stored(self) -> Collection[StoredSpan]:
         return self._spans.stored.values()
@@ -579,19 +601,22 @@ class DurableOutbox:
         """Yield (target, unfinished messages, time of the oldest in ms) for each backlog, and each agent's work."""
         for backlog in self.backlogs.all.values():
             yield backlog.oldest[0].target, backlog.count, backlog.oldest[0].timestamp_ms
-        for (_, _, target), spans in self._backlog.spans.items():
+        for (_, _, target), spans in self._workload.spans.items():
             if is_queue(target):
-                count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
+                count = sum(part.length for span in spans for part in self._work_queue.unfinished_parts(span))
                 yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 
     def count_unstored(self) -> int:
         """Count the messages that depend on this node, because no other running node has stored them."""
         spans = self._spans.stored
-        alone = (span for span in spans if span not in self._backlog.assigned or not self._is_elsewhere(span.to_agent))
-        waiting = (backlog.count for (address, _), backlog in self.backlogs.all.items() if address != HELD)
-        return sum(span.length for span in alone) + sum(waiting)
+        count = sum(backlog.count for (address, _), backlog in self.backlogs.all.items() if address != HELD)
+        for span in spans:
+            is_stored_elsewhere = span in self._workload.assigned and self._is_present_on_other_node(span.to_agent)
+            if not is_stored_elsewhere:
+                count += span.length
+        return count
 
-    def _is_elsewhere(self, agent_id: int) -> bool:
+    def _is_present_on_other_node(self, agent_id: int) -> bool:
         return not self.assigner.is_away(agent_id) and self._locator.home_of(agent_id) != self._runtime.node_id
 
     def absent_receivers(self) -> list[int]:
@@ -599,14 +624,14 @@ class DurableOutbox:
         waited_for = [agent_id for agent_id in self.machine.agents if not self.machine.is_all_acked(agent_id)]
         waited_for += [agent_id for agent_id, _ in self._spans.kept]
         stalled = [address for (address, _), backlog in self.backlogs.all.items() if backlog.is_stalled]
-        receivers = dict.fromkeys((*waited_for, *self._backlog.unfinished, *stalled))
+        receivers = dict.fromkeys((*waited_for, *self._workload.unfinished, *stalled))
         return list(filter(self.assigner.is_away, receivers))
 
     def state_of(self, message_id: str) -> MessageState | None:
         """How far a message has come; None if it is in a backlog, or not here. Searches all messages."""
         for span, stored in self._spans.stored.items():
             if message_id in stored.ids():
-                if span in self._backlog.assigned:
+                if span in self._workload.assigned:
                     return MessageState.DELIVERED
                 is_out = self.machine.is_out(span.to_agent, span.priority, span.first)
                 return MessageState.SENT if is_out else MessageState.QUEUED

@@ -10,6 +10,10 @@ restored from the other table.
 A sequence has a *key* and an *id*. The key is its agent and priority as bytes, which in the inbox follow the id of the
 sender's journal. The id is a small integer that forms the upper bits of the sequence's row numbers: ``row = id <<
 NUMBER_BITS | message number``.
+
+- ``MessageTable`` reads and writes the rows. Each row holds a *span*, which is a run of consecutive messages.
+- ``SequenceNumbers`` has the id and the last number of each sequence. ``LastNumbers`` shows those numbers as a mapping.
+- ``ProducerTable`` stores which producer has numbered which messages.
 """
 
 from __future__ import annotations
@@ -126,8 +130,10 @@ class ProducerTable:
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
         """Store rows, and in the same transaction the producer ids that have changed with them.
 
-        ``sink`` must write a single row as ``MessageTable.insert`` does. Without ``rows``, it is still called,
-        and may then use the disk's reserved space.
+        ``sink(connection, rows)`` does the writing. A single small row may be passed to it outside a transaction, and
+        must then be written with one statement, as ``MessageTable.insert`` does.
+
+        A caller that only moves messages passes no ``rows``. Its sink is still called, and works even on a full disk.
         """
         if rows and not self._to_write:
             _, _, payload = rows[0]
@@ -170,8 +176,9 @@ class MessageTable:
         self._checked_id = 0  # The search for ids without rows continues after this one.
         self.journal = journal
         self._table = table
-        # The last committed row if that is known for certain, and otherwise 0.
+        # The number of the last committed row saves ``insert_next`` a query. It is 0 unless it is known for certain.
         self._newest_row = 0
+
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
@@ -182,9 +189,11 @@ class MessageTable:
 
     def prepare(self, connection: sqlite3.Connection) -> None:
         """Create the view for ``insert``, and read the sequences. Call this first."""
-        for statement in _VIEW:
-            connection.execute(statement.format(self._table))
+        for statement in _insert_view_statements(self._table):
+            connection.execute(statement)
         self.sequences.read(connection)
+
+    # -- the ids of sequences ------------------------------------------------------------------------------------------
 
     def ids_of(self, keys: Sequence[bytes]) -> list[int]:
         """Return the id for each sequence key, and assign ids where necessary. Raises ``JournalError``.
@@ -196,11 +205,12 @@ class MessageTable:
         sequences = self.sequences
         ids = []
         for key in keys:
-            sequence = sequences.get(key).id
-            if not 0 < sequence <= self._max_id:
-                sequence = self._take_free_id(keys)
-                sequences.move(self.journal, {key: sequence})
-            ids.append(sequence)
+            sequence_id = sequences.get(key).id
+            is_usable = 0 < sequence_id <= self._max_id
+            if not is_usable:
+                sequence_id = self._take_free_id(keys)
+                sequences.move(self.journal, {key: sequence_id})
+            ids.append(sequence_id)
         return ids
 
     def _take_free_id(self, needed_keys: Sequence[bytes]) -> int:
@@ -215,8 +225,10 @@ class MessageTable:
     def _free_more_ids(self, needed: Container[bytes]) -> None:
         """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
         idle = self.journal.run(partial(self._idle_ids, needed))
-        keys = filter(None, map(self.sequences.key_of, idle))
-        self.sequences.move(self.journal, {key: new for new, key in enumerate(keys, self.sequences.next_id)})
+        # Park the idle sequences under new ids above the limit, where they keep their last numbers.
+        idle_keys = filter(None, map(self.sequences.key_of, idle))
+        parking_ids = {key: new_id for new_id, key in enumerate(idle_keys, start=self.sequences.next_id)}
+        self.sequences.move(self.journal, parking_ids)
         self._free_ids += idle
         if not self._free_ids:
             raise JournalError(
@@ -233,18 +245,23 @@ class MessageTable:
         for _ in range(self._max_id):
             # After the highest id, the search wraps around to 1.
             self._checked_id = self._checked_id % self._max_id + 1
-            sequence = self._checked_id
-            base = sequence << NUMBER_BITS
+            sequence_id = self._checked_id
+            base = sequence_id << NUMBER_BITS
             has_rows = connection.execute(self._select_heads, (base, base | MAX_NUMBER, 1)).fetchall()
-            is_unavailable = has_rows or sequence in skipped or self.sequences.key_of(sequence) in needed
+            is_unavailable = has_rows or sequence_id in skipped or self.sequences.key_of(sequence_id) in needed
             if not is_unavailable:
-                idle.append(sequence)
+                idle.append(sequence_id)
                 if len(idle) == RECYCLED_IDS:
                     break
         return idle
 
+    # -- rows ----------------------------------------------------------------------------------------------------------
+
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-        """Store rows, and the last numbers of their sequences. Only a single row needs no transaction."""
+        """Store rows, and the last numbers of their sequences.
+
+        Outside a transaction, there must be exactly one row. It is written atomically, through a view with a trigger.
+        """
         self._newest_row = 0
         if connection.in_transaction:
             self._inserts.run(connection, rows)
@@ -256,24 +273,26 @@ class MessageTable:
             self._newest_row = row_number
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-        """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
+        """Like ``insert``, but raise ``JournalError`` if a row would leave a gap in its sequence.
 
         If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
         would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
         """
-        # If the newest row is unknown, this entry is for the id 0, which no sequence has.
+        # Map each sequence's id to its last number, beginning with the one that is known without a query. If none is
+        # known, the entry is a harmless ``{0: 0}``.
         lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}
         for row, head, _ in rows:
-            sequence = row >> NUMBER_BITS
+            sequence_id = row >> NUMBER_BITS
+            # A row's head names the number that must precede its messages.
             follows = int.from_bytes(head[FOLLOWS_BYTES], "little")
-            last = lasts.get(sequence)
+            last = lasts.get(sequence_id)
             if last is None:
-                last = self.sequences.last(connection, sequence)
+                last = self.sequences.last(connection, sequence_id)
             if follows not in (last, UNCHECKED):
                 raise JournalError(
                     f"message {follows} of a stream could not be stored, so later messages were not stored either"
                 )
-            lasts[sequence] = row & MAX_NUMBER
+            lasts[sequence_id] = row & MAX_NUMBER
         self.insert(connection, rows)
 
     def load(
@@ -339,30 +358,46 @@ class MessageTable:
         self.delete(connection, [row])
 
 
-_WRITE: Final = (
-    "INSERT INTO {} VALUES ({}) ON CONFLICT (stream) DO UPDATE "
-    "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
-)
-# An INSERT into this view stores a row and both copies of its number atomically. That is one statement instead of five,
-# and saves a fifth of a commit's CPU time. The view is temporary, so it is not a part of the file's format.
-_NEW_NUMBER: Final = "new.stream, new.key, new.last, new.checksum"
-_VIEW: Final = (
-    "CREATE TEMP VIEW IF NOT EXISTS new_{0} AS SELECT * FROM {0}, {0}_streams WHERE 0",
-    (
-        "CREATE TEMP TRIGGER IF NOT EXISTS store_{0} INSTEAD OF INSERT ON new_{0} BEGIN "  # noqa: S608  # only constants
-        "INSERT INTO {0} VALUES (new.row, new.head, new.payload); "
-        f"{_WRITE.format('{0}_streams', _NEW_NUMBER)}; {_WRITE.format('{0}_streams_copy', _NEW_NUMBER)}; END"
-    ),
-)
+# -- the last numbers of sequences -------------------------------------------------------------------------------------
+
+
+def _upsert_last_number(table: str, values: str) -> str:
+    """Return the statement that stores a sequence's last number, unless the table already has a higher one."""
+    return (
+        f"INSERT INTO {table} VALUES ({values}) ON CONFLICT (stream) DO UPDATE "  # noqa: S608  # only constants
+        "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
+    )
+
+
+def _insert_view_statements(table: str) -> tuple[str, str]:
+    """Return the statements that create the view ``new_inbox`` or ``new_outbox``, and its trigger.
+
+    An INSERT into that view stores a row and both copies of its number atomically. That is one statement instead of
+    five, and saves a fifth of a commit's CPU time. The view is temporary, so it is not a part of the file's format.
+    """
+    values = "new.stream, new.key, new.last, new.checksum"
+    store_number = _upsert_last_number(f"{table}_streams", values)
+    store_copy = _upsert_last_number(f"{table}_streams_copy", values)
+    view = f"CREATE TEMP VIEW IF NOT EXISTS new_{table} AS SELECT * FROM {table}, {table}_streams WHERE 0"  # noqa: S608  # only constants
+    trigger = (
+        f"CREATE TEMP TRIGGER IF NOT EXISTS store_{table} INSTEAD OF INSERT ON new_{table} BEGIN "  # noqa: S608  # only constants
+        f"INSERT INTO {table} VALUES (new.row, new.head, new.payload); "
+        f"{store_number}; {store_copy}; END"
+    )
+    return view, trigger
 
 
 class SequenceState(Struct, array_like=True, frozen=True):
-    """All that a table remembers of a sequence whose messages have ended."""
+    """What a table remembers of a sequence, even after all its messages are deleted."""
 
-    id: int = 0  # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
-    stored: int = 0  # The file has this last number. The inbox does not update the field after the start.
-    last: int = 0  # ``LastNumbers`` reads and writes this value.
-    starts: bytes = msgpack.encode([])  # ``ProducerHistory.starts`` is kept encoded, as in the file.
+    # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
+    id: int = 0
+    # The outbox has submitted rows up to this number. The inbox had this last number when the file was opened.
+    stored: int = 0
+    # The numbering has come this far in memory, which may be ahead of the file.
+    last: int = 0
+    # The sequence's producers (``ProducerHistory.starts``) are kept encoded, as in the file.
+    starts: bytes = msgpack.encode([])
 
 
 _state_decoder: Final = msgpack.Decoder(SequenceState)
@@ -408,7 +443,7 @@ class SequenceNumbers:
     def __init__(self, table: str) -> None:
         check(table in SEQUENCE_TABLES, "the journal's schema has no such table of streams")
         self._tables = (table, f"{table}_copy")
-        self._write = [_WRITE.format(name, "?, ?, ?, ?") for name in self._tables]
+        self._write = [_upsert_last_number(name, "?, ?, ?, ?") for name in self._tables]
         self.states: dict[bytes, bytes] = {}
         # The index is a sequence's id.
         self._keys: list[bytes | None] = [None]
@@ -417,18 +452,18 @@ class SequenceNumbers:
     def read(self, connection: sqlite3.Connection) -> None:
         """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
         original, copy = (self._read_copy(connection, table) for table in self._tables)
-        for sequence in sorted(original.keys() | copy.keys()):
-            undamaged = [entry for entry in (original.get(sequence), copy.get(sequence)) if entry is not None]
-            best = max(undamaged, key=lambda each: each.last, default=None)
+        for sequence_id in sorted(original.keys() | copy.keys()):
+            undamaged = [entry for entry in (original.get(sequence_id), copy.get(sequence_id)) if entry is not None]
+            best = max(undamaged, key=lambda entry: entry.last, default=None)
             if best is None:
                 raise Unreadable(
-                    f"both copies of the last sequence number of stream {sequence} are corrupt ({self._tables[0]})"
+                    f"both copies of the last sequence number of stream {sequence_id} are corrupt ({self._tables[0]})"
                 )
-            if original.get(sequence) != copy.get(sequence):
+            if original.get(sequence_id) != copy.get(sequence_id):
                 self.repaired += 1
-                self._put(connection, sequence, *best)
+                self._put(connection, sequence_id, *best)
             key, last = best
-            self._set_id(key, sequence, stored=last, last=last)
+            self._set_id(key, sequence_id, stored=last, last=last)
 
     def get(self, key: bytes) -> SequenceState:
         encoded = self.states.get(key)
@@ -441,11 +476,14 @@ class SequenceNumbers:
     def next_id(self) -> int:
         return len(self._keys)
 
-    def key_of(self, sequence: int) -> bytes | None:
-        return self._keys[sequence] if sequence < len(self._keys) else None
+    def key_of(self, sequence_id: int) -> bytes | None:
+        return self._keys[sequence_id] if sequence_id < len(self._keys) else None
 
     def move(self, journal: MessageJournal, new_ids: Mapping[bytes, int]) -> None:
-        """Give unused ids to sequences without rows. Blocks if any has had an id. Raises ``JournalError``."""
+        """Give new ids to sequences that have no rows. Raises ``JournalError``.
+
+        A sequence's first id is only recorded in memory. Replacing an id blocks until the change is committed.
+        """
         moved: dict[int, bytes] = {}
         for key in new_ids:
             old = self.get(key).id
@@ -464,13 +502,13 @@ class SequenceNumbers:
             journal.run(write)
         for old in moved:
             self._keys[old] = None
-        for key, sequence in new_ids.items():
-            self._set_id(key, sequence)
+        for key, sequence_id in new_ids.items():
+            self._set_id(key, sequence_id)
 
-    def last(self, connection: sqlite3.Connection, sequence: int) -> int:
+    def last(self, connection: sqlite3.Connection, sequence_id: int) -> int:
         """The last number stored of a sequence, or 0, as seen by this transaction."""
         query = f"SELECT last FROM {self._tables[0]} WHERE stream = ?"  # noqa: S608  # a name of the schema's
-        found = connection.execute(query, (sequence,)).fetchone()
+        found = connection.execute(query, (sequence_id,)).fetchone()
         return 0 if found is None else int(found[0])
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
@@ -482,33 +520,35 @@ class SequenceNumbers:
 
     def pack(self, row: int) -> tuple[int, bytes, int, int]:
         """The columns for a sequence that ends with this row of messages."""
-        sequence = row >> NUMBER_BITS
+        sequence_id = row >> NUMBER_BITS
         last = row & MAX_NUMBER
-        key = cast("bytes", self._keys[sequence])
-        return sequence, key, last, _sequence_checksum(sequence, key, last)
+        key = cast("bytes", self._keys[sequence_id])
+        return sequence_id, key, last, _sequence_checksum(sequence_id, key, last)
 
-    def _set_id(self, key: bytes, sequence: int, **fields: int) -> None:
-        self._keys += [None] * (sequence + 1 - len(self._keys))
-        self._keys[sequence] = key
-        self.update(key, id=sequence, **fields)
+    def _set_id(self, key: bytes, sequence_id: int, **fields: int) -> None:
+        self._keys += [None] * (sequence_id + 1 - len(self._keys))
+        self._keys[sequence_id] = key
+        self.update(key, id=sequence_id, **fields)
 
-    def _put(self, connection: sqlite3.Connection, sequence: int, key: bytes, last: int) -> None:
+    def _put(self, connection: sqlite3.Connection, sequence_id: int, key: bytes, last: int) -> None:
         for table in self._tables:
             statement = f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)"  # noqa: S608  # a name of the schema's
-            connection.execute(statement, (sequence, key, last, _sequence_checksum(sequence, key, last)))
+            connection.execute(statement, (sequence_id, key, last, _sequence_checksum(sequence_id, key, last)))
 
     @staticmethod
     def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, _StoredNumber | None]:
         """The key and the last number of each sequence, or None if its checksum is wrong."""
         found: dict[int, _StoredNumber | None] = {}
         query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
-        for sequence, key, last, checksum in connection.execute(query):
+        for sequence_id, key, last, checksum in connection.execute(query):
             is_undamaged = (
-                isinstance(key, bytes) and isinstance(last, int) and _sequence_checksum(sequence, key, last) == checksum
+                isinstance(key, bytes)
+                and isinstance(last, int)
+                and _sequence_checksum(sequence_id, key, last) == checksum
             )
-            found[sequence] = _StoredNumber(key, last) if is_undamaged else None
+            found[sequence_id] = _StoredNumber(key, last) if is_undamaged else None
         return found
 
 
-def _sequence_checksum(sequence: int, key: bytes, last: int) -> int:
-    return crc32(b"%d %d " % (sequence, last) + key)
+def _sequence_checksum(sequence_id: int, key: bytes, last: int) -> int:
+    return crc32(b"%d %d " % (sequence_id, last) + key)

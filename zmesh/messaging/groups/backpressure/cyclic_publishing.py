@@ -35,10 +35,14 @@ RETURN_CREDIT_S: Final = 0.05
 class CyclicPublishers:
     """Keeps subscribers that publish from waiting for themselves, or for each other.
 
-    A handler in such a cycle does not wait for local subscribers, or for the rate limits of slow subscribers
-    (``throttles.py``), as long as the backlog stays within the limit of ``CycleLimiter``. It still waits for the
-    acknowledgements of other nodes. Handlers on those nodes may be waiting for this node in turn, so this node returns
-    their credit early. All other publishers get normal backpressure.
+    Take a crawler whose handler receives one URL, and publishes ten more to the same topic. Its own backlog soon uses
+    up the topic's credit. If it then waited like other publishers, it would wait for ever. Such a handler is *in a
+    cycle*, and gets two other rules:
+
+    1. It may publish without credit until a subscriber's backlog reaches a much higher limit. ``CycleLimiter`` enforces
+       that limit: it makes the handler wait there, and raises ``MailboxFull`` if the wait is a deadlock.
+    2. It still waits for other nodes to acknowledge its messages. Their handlers may be waiting for this node in turn,
+       so this node meanwhile waives their credit.
     """
 
     def __init__(self, plane: DataPlane, members: LocalMembers, limiter: CycleLimiter) -> None:
@@ -69,7 +73,8 @@ class CyclicPublishers:
                 return
             consumer = self._consumer_in_cycle(sender, topic)
 
-        # If the current frame has used up its budget, sending it renews the budget from the remaining credit.
+        # ``budget_base`` is the budget with which the frame began. If the frame has merely used that up, sending it may
+        # leave enough credit for another.
         is_frame_full = topic.budget <= 0 and topic.budget_base > 0
         if is_frame_full:
             topic.flush()
@@ -88,41 +93,46 @@ class CyclicPublishers:
         return consumer if is_receiver else None
 
     async def _wait_in_cycle(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> None:
-        """Wait until the backlogs are within the limiter's bound, and then until other nodes leave room."""
+        """Apply the two rules in the class's docstring."""
         group = topic.origin.group
         await self._limiter.admit(
             sender,
             "the broadcast" if group is None else f"the topic {group!r}",
-            partial(self._backlog_bytes, sender, consumer, topic),
+            partial(self._poll_backlog, sender, consumer, topic),
             partial(self._awaited_agents, sender, consumer, topic),
         )
         topic.check_open()
         if _own_backlog_bytes(sender, consumer, topic) < self._limiter.limit_bytes:
-            self._count_as_progress(consumer)
+            # The agent's backlog is within the limit, so it must not be skipped for exceeding the window.
+            self._protect_from_skipping(consumer)
 
+        # Wait for the other nodes, in short steps, because more of their messages may arrive meanwhile.
         while topic.is_waiting_for_peers:
-            self._count_as_progress(consumer)
-            if consumer.held_bytes < self._limiter.limit_bytes:
+            self._protect_from_skipping(consumer)
+            can_take_more = consumer.held_bytes < self._limiter.limit_bytes
+            if can_take_more:
                 self._return_credit_to_peers(consumer, topic)
             oldest_unacknowledged = topic.acked
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETURN_CREDIT_S):
                     await topic.acknowledged(oldest_unacknowledged)
 
-    def _backlog_bytes(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
-        """Return the size that ``CycleLimiter`` compares with its limit, each time it checks the waiting handler.
+    def _poll_backlog(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
+        """Check on a handler for ``CycleLimiter``, which holds it back while the returned size is at the limit.
 
-        That is the largest backlog among the local and the throttled subscribers. If the publishing agent is blocked,
-        this also keeps it from being skipped.
+        The size is normally the largest backlog of any local subscriber, or of any that has throttled the topic.
         """
+        slow_consumers = self._members.slow_consumers
         if self._limiter.graph.is_blocked(sender.agent_id):
-            self._count_as_progress(consumer)
-        elif topic.budget > 0 and self._members.slow_consumers.may_skip(consumer, topic, topic.topic):
-            # The topic has credit again, so report no backlog, and let the handler continue. Holding it back would keep
-            # the window from filling, and a stalled subscriber is skipped only when the window is full.
+            # The agent makes no progress only because it is waiting to send.
+            self._protect_from_skipping(consumer)
+        elif topic.budget > 0 and slow_consumers.may_skip(consumer, topic, topic.topic):
+            # The topic has credit again, so release the handler, whatever the backlogs are. A stalled subscriber is
+            # skipped only once the window is full, and the window cannot fill while the handler is held back.
             return 0
-        others = self._members.slow_consumers.largest_backlog_from(topic) + topic.undelivered_bytes
-        return max(_own_backlog_bytes(sender, consumer, topic), others, topic.throttled_backlog_bytes)
+        largest_local_bytes = slow_consumers.largest_backlog_from(topic) + topic.undelivered_bytes
+        own_bytes = _own_backlog_bytes(sender, consumer, topic)
+        return max(own_bytes, largest_local_bytes, topic.throttled_backlog_bytes)
 
     def _awaited_agents(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> list[AgentLocation]:
         """Return the agents that the handler waits for, for deadlock detection: its own agent, or none.
@@ -133,7 +143,7 @@ class CyclicPublishers:
             return []
         return [AgentLocation(self._runtime.node_id, sender.agent_id)]
 
-    def _count_as_progress(self, consumer: Consumer) -> None:
+    def _protect_from_skipping(self, consumer: Consumer) -> None:
         """Keep an agent from being skipped as stalled during the limited time that its handler waits here."""
         consumer.progress_at = consumer.worked_at = self._runtime.clock()
 

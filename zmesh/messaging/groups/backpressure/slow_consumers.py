@@ -3,6 +3,15 @@
 A publisher may have one *window* of bytes outstanding. Each message uses *credit* from that window, which returns when
 the message is handled. To *waive* credit is to return it before then. An agent's *backlog* is what it has received but
 not handled.
+
+An agent that does not keep up passes through these stages:
+
+1. It is *behind* once it has had a backlog for ``BEHIND_S``. If it has kept a publisher's window full for that long,
+   the publisher is *blocked*, and is asked to slow down (``throttle_requests.py``).
+2. After ``HOLD_UP_S``, the publisher is *held up*, or *stalled*, and the node reports an incident.
+3. If that also delays other subscribers, the agent is marked as *slow*. Publishers stop waiting for it, and it is
+   *skipped*: it misses the messages that do not fit into its buffer.
+4. When it has handled most of its backlog, it is told what it has missed, and the mark is removed.
 """
 
 from __future__ import annotations
@@ -74,6 +83,11 @@ class ConsumerCredit(Struct, eq=False):
     waived_bytes: int = 0
 
     def release(self, size: int) -> None:
+        """Record that the agent has handled ``size`` bytes, and return their credit unless it was waived before.
+
+        The waived bytes count as handled last, so that they never delay other credit. For example, with a backlog of
+        100 bytes of which 60 are waived, handling 50 returns a credit of 40, and leaves 50 waived bytes.
+        """
         consumer = self.consumer
         source = self.source
         self.size -= size
@@ -82,10 +96,10 @@ class ConsumerCredit(Struct, eq=False):
         if source is not None:
             if not self.size:
                 consumer.credits_held.pop(source, None)
-            # The waived bytes are released last, so that they never delay the source's credit.
             if self.waived_bytes and self.waived_bytes > self.size:
                 remaining_bytes = max(self.size, 0)
-                size -= self.waived_bytes - remaining_bytes
+                already_returned_bytes = self.waived_bytes - remaining_bytes
+                size -= already_returned_bytes
                 self.waived_bytes = remaining_bytes
             source.release(size)
 
@@ -101,7 +115,7 @@ class Consumer:
     """Tracks how many bytes of published messages one agent has received but not handled yet.
 
     Delivery only updates the byte counts. A periodic check calls ``measure``, which derives from them whether the agent
-    is working, how fast, and how long its messages wait. While ``lagged_bytes`` is not 0, the agent is marked as slow.
+    is working, how fast, and how long its messages wait.
     """
 
     def __init__(self, agent_id: int, window_bytes: int) -> None:
@@ -129,8 +143,7 @@ class Consumer:
         # -- how far behind it is
         # This many measurements in a row have shown a pace at which the backlog takes longer than publishers wait.
         self.slow_measurements = 0
-        # A message waits about this long in the backlog. ``measure`` marks the current end of the backlog, and times
-        # how long the agent takes to reach that mark.
+        # A message waits about this long in the backlog.
         self.delay_s = 0.0
         self._marked_at = 0.0
         self._marked_bytes = 0
@@ -139,8 +152,9 @@ class Consumer:
         self._oldest_credit: ConsumerCredit | None = None
 
         # -- while it is marked as slow
-        # The agent held this many bytes when it was marked as slow. The value is 0 if the agent is not slow.
-        self.lagged_bytes = 0
+        self.is_slow = False
+        # Recovery is measured against the backlog that the agent had when it was marked.
+        self.initial_backlog_bytes = 0
         # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
         self.urgent_bytes = 0
         # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
@@ -157,7 +171,16 @@ class Consumer:
             self._slowest_s = 0.0
 
     def measure(self, now: float) -> None:
-        """Update the times. Doing that periodically saves reading the clock for each message."""
+        """Update all measurements. Doing that periodically saves reading the clock for each message."""
+        self._measure_pace(now)
+        self._measure_delay(now)
+        oldest_credit = next(iter(self.credits_held.values()), None)
+        if oldest_credit is not self._oldest_credit:
+            self._oldest_credit = oldest_credit
+            self.oldest_credit_since = now
+
+    def _measure_pace(self, now: float) -> None:
+        """Find out whether the agent is working, and whether it is fast enough for its publishers."""
         handled_bytes = self.released_bytes - self.checked_bytes
         usual_message_s = min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S)
         if handled_bytes:
@@ -175,18 +198,16 @@ class Consumer:
             # ``LAG_LIMIT_S`` early, because a throttle lasts that long after the last sign of work.
             self.worked_at = now
 
-        # Until the agent reaches the mark, the delay is at least the mark's age. Afterwards, it is at most that age.
-        if self.released_bytes < self._marked_bytes:
-            self.delay_s = max(self.delay_s, now - self._marked_at)
-        else:
-            self.delay_s = min(self.delay_s, now - self._marked_at) if self.held_bytes else 0.0
-            self._marked_at = now
-            self._marked_bytes = self.released_bytes + self.held_bytes
-
-        oldest_credit = next(iter(self.credits_held.values()), None)
-        if oldest_credit is not self._oldest_credit:
-            self._oldest_credit = oldest_credit
-            self.oldest_credit_since = now
+    def _measure_delay(self, now: float) -> None:
+        """Estimate ``delay_s``: mark the current end of the backlog, and time how long the agent takes to get there."""
+        mark_age_s = now - self._marked_at
+        has_reached_mark = self.released_bytes >= self._marked_bytes
+        if not has_reached_mark:
+            self.delay_s = max(self.delay_s, mark_age_s)
+            return
+        self.delay_s = min(self.delay_s, mark_age_s) if self.held_bytes else 0.0
+        self._marked_at = now
+        self._marked_bytes = self.released_bytes + self.held_bytes
 
 
 class SlowConsumers:
@@ -227,6 +248,8 @@ class SlowConsumers:
         # These are called with the time, after each periodic check.
         self.on_checked: list[Callable[[float], None]] = []
 
+    # -- delivering messages -------------------------------------------------------------------------------------------
+
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
     ) -> ConsumerCredit | None:
@@ -240,7 +263,7 @@ class SlowConsumers:
         consumer = self._consumers.get(agent_id)
         if consumer is None:
             consumer = self._consumers[agent_id] = Consumer(agent_id, self._runtime.window_bytes)
-        if not consumer.lagged_bytes:
+        if not consumer.is_slow:
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
         # Once a slow consumer has missed messages, its buffer counts as full until the gaps have been reported.
         if consumer.gaps or consumer.held_bytes >= self._buffer_bytes:
@@ -288,6 +311,8 @@ class SlowConsumers:
         else:
             self._missed(agent_id, origin, first, count)
 
+    # -- single agents -------------------------------------------------------------------------------------------------
+
     def never_stall_for(self, agent_id: int) -> None:
         """Allow this agent to be marked as a slow consumer even if it delays no other agent.
 
@@ -325,7 +350,7 @@ class SlowConsumers:
         if consumer is None:
             return False
         limit = self._runtime.clock() - BEHIND_S
-        return consumer.lagged_bytes > 0 or any(credit.since <= limit for credit in consumer.credits_held.values())
+        return consumer.is_slow or any(credit.since <= limit for credit in consumer.credits_held.values())
 
     def forget(self, agent_id: int) -> None:
         """Forget an agent that was closed."""
@@ -334,40 +359,52 @@ class SlowConsumers:
             self.holding.pop(consumer, None)
             self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {agent_id}")
 
+    # -- the periodic check --------------------------------------------------------------------------------------------
+
     def tick(self, now: float) -> float:
+        """Measure the agents that have a backlog, and mark or unmark them as slow. Returns when to call this again."""
         if now < self._check_at:
             return self._check_at if self.holding else inf
         self._check_at = now + CHECK_INTERVAL_S
         for consumer in list(self.holding):
             consumer.measure(now)
-            if consumer.lagged_bytes:
-                self._check_slow_consumer(consumer)
+            if consumer.is_slow:
+                self._check_recovery(consumer)
             # The consumer may have just recovered.
-            if not consumer.lagged_bytes:
-                self._check(consumer, now)
+            if not consumer.is_slow:
+                self._check_for_stall(consumer, now)
         for callback in self.on_checked:
             callback(now)
         return self._check_at if self.holding else inf
 
-    def _check(self, consumer: Consumer, now: float) -> None:
-        """Report an agent that is stalling a publisher, and mark it as a slow consumer if it may be skipped."""
+    def _check_for_stall(self, consumer: Consumer, now: float) -> None:
+        """Deal with an agent that is stalling a publisher, or end its incident if it has recovered."""
         credits_held = consumer.credits_held.items()
         stalled_sources = [
             (source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)
         ]
         if not consumer.held_bytes:
             self.holding.pop(consumer, None)
-        if not stalled_sources:
-            if not consumer.held_bytes or now - max(consumer.progress_at, consumer.worked_at) < self._wait_s:
-                self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
-            return
+        if stalled_sources:
+            self._handle_stall(consumer, stalled_sources, now)
+        elif not consumer.held_bytes or self._has_worked_recently(consumer, now):
+            self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
+
+    def _has_worked_recently(self, consumer: Consumer, now: float) -> bool:
+        return now - max(consumer.progress_at, consumer.worked_at) < self._wait_s
+
+    def _handle_stall(
+        self, consumer: Consumer, stalled_sources: list[tuple[GroupSource, ConsumerCredit]], now: float
+    ) -> None:
+        """Report the agent, and let its publishers continue if possible."""
         first_source, _ = stalled_sources[0]
         reason = self._explain(consumer, first_source.origin.group, now)
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
         if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
-            self._stop_waiting(consumer)
+            self._mark_as_slow(consumer)
         elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
-            # A publisher on another node stops waiting by itself.
+            # The agent is the only receiver, so let its backlog grow instead of skipping it. Only local publishers need
+            # this, because those on other nodes stop waiting by themselves.
             for source, credit in stalled_sources:
                 if source.origin.node_id == self._runtime.node_id:
                     credit.waive()
@@ -386,31 +423,32 @@ class SlowConsumers:
             return f"{problem}: {REMEDIES}"
         return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"
 
-    def _stop_waiting(self, consumer: Consumer) -> None:
+    def _mark_as_slow(self, consumer: Consumer) -> None:
         """Mark an agent as a slow consumer, and return all the credit that it holds."""
         credits_held = consumer.credits_held
         consumer.credits_held = {}
-        consumer.lagged_bytes = consumer.held_bytes
+        consumer.is_slow = consumer.held_bytes != 0
+        consumer.initial_backlog_bytes = consumer.held_bytes
         for credit in credits_held.values():
             credit.waive()
             credit.source = None
 
     def resume_waiting(self, consumer: Consumer) -> None:
         """Stop skipping a slow consumer, because its publishers have agreed to slow down."""
-        consumer.lagged_bytes = 0
+        consumer.is_slow = False
         self._report_gaps(consumer)
 
-    def _check_slow_consumer(self, consumer: Consumer) -> None:
+    def _check_recovery(self, consumer: Consumer) -> None:
         """Handle the recovery of a slow consumer.
 
         Nothing happens until the agent's buffer is half empty. The agent is then told which messages it has missed. If
-        its backlog has also shrunk to a quarter of ``lagged_bytes``, the agent no longer counts as slow.
+        its backlog has also shrunk to a quarter of its initial size, the agent no longer counts as slow.
         """
         if consumer.held_bytes > self._buffer_bytes // 2:
             return
         self._report_gaps(consumer)
-        if consumer.held_bytes <= consumer.lagged_bytes // 4:
-            consumer.lagged_bytes = 0
+        if consumer.held_bytes <= consumer.initial_backlog_bytes // 4:
+            consumer.is_slow = False
 
     def _report_gaps(self, consumer: Consumer) -> None:
         gaps = consumer.gaps

@@ -174,7 +174,7 @@ class ThrottleRequests:
                 credit.waive()
 
         # An agent that is being skipped gets all messages again once each of its publishers has a recent grant.
-        if consumer.lagged_bytes and now - min(agent.targets.values()) < LAG_LIMIT_S:
+        if consumer.is_slow and now - min(agent.targets.values()) < LAG_LIMIT_S:
             self._consumers.resume_waiting(consumer)
 
     def _answer_query(self, node_id: str, query: BacklogQuery, _body: bytes | None) -> None:

@@ -42,7 +42,9 @@ MAX_UNHANDLED: Final = 4096
 # A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
 STALL_CHECK_S: Final = 1.0
 # After these outcomes, the message goes to another member.
-MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
+REDELIVERED_AFTER: Final = frozenset(
+    (LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST)
+)
 
 
 class QueueSender:
@@ -67,34 +69,45 @@ class QueueSender:
         self._requests = plane.requests
         self._append = append
         self._status = plane.dispatcher.delivery_status
+
+        # -- the messages in flight
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
         # These messages were unacknowledged when their node was declared dead. They still arrive if it returns.
-        self._stranded: dict[Outbox, list[QueuedMessage]] = {}
+        self._sent_to_dead_nodes: dict[Outbox, list[QueuedMessage]] = {}
+
+        # -- the current iteration of the event loop
         # This maps a topic's name to its model, which is a message of normal priority without a key or trace headers. A
         # model is valid for one iteration of the event loop. Its envelope lacks the payload, and its destination is set
         # only if there is no other member to choose.
         self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
-        self._unasked: defaultdict[Outbox, list[int]] = defaultdict(list)
+        self._outcomes_to_request: defaultdict[Outbox, list[int]] = defaultdict(list)
         # Messages are batched only if they share a ``Route`` object. So each destination's latest (topic, route) is
         # kept for reuse, for one iteration of the event loop.
         self._routes: dict[Destination, tuple[str, Route]] = {}
-        self._is_ask_due = False
+        self._is_outcome_request_scheduled = False
+
+        # -- shutdown
         # This is set once this node has left the mesh.
         self.has_left = False
         # While this node is leaving, its deferred messages are sent even to members whose mailboxes are full.
         self.is_handing_over = False
-        self._unhandled = 0
+
+        # -- backpressure and stalled members
+        self._unhandled = 0  # This many slots are taken.
         # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
         self._waiting: deque[asyncio.Future[None]] = deque()
         # These sends are waiting for room at their member, because no other member had any.
-        self._blocked: dict[asyncio.Timeout, QueuedMessage] = {}
-        # This is each member's oldest message at the last check. It is None until the first message is published.
-        self._oldest: dict[Destination, QueuedMessage] | None = None
+        self._blocked_sends: dict[asyncio.Timeout, QueuedMessage] = {}
+        # Each member had this oldest message at the last check. The checks begin with the first published message.
+        self._oldest: dict[Destination, QueuedMessage] = {}
+        self._is_checking_members = False
         self._status.listeners.append(self)
+
+    # -- the fast path -------------------------------------------------------------------------------------------------
 
     def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
         """Publish a message like ``model``, and add it to a run. Returns None if the caller needs the slow path."""
@@ -119,17 +132,22 @@ class QueueSender:
                 return None
             run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
             self._runs.setdefault(outbox, deque()).append(run)
+            # If the queue has only this member, remember it, so that the following messages skip the choice.
             model.destination = None if self._router.has_choice(model.queue) else member
 
         run.envelopes.append(envelope)
-        self._unasked[outbox].append(record)
+        self._outcomes_to_request[outbox].append(record)
         self._unhandled += 1
         member.outstanding += 1
         outbox.append(run.route, envelope)
+
+        # The topic's ordinary subscribers get the message too.
         number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
         # The next message must not take the topic's fast path, which skips the queue groups.
         topic.sender = NO_SENDER
         return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
+
+    # -- slots ---------------------------------------------------------------------------------------------------------
 
     @property
     def has_free_slot(self) -> bool:
@@ -159,9 +177,12 @@ class QueueSender:
                 slot.set_result(None)
                 self._unhandled += 1
 
+    # -- sending a single message --------------------------------------------------------------------------------------
+
     async def send(self, message: QueuedMessage) -> bool:
         """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
         while True:
+            # Choose the least busy member. If it is full, prefer any other that has room.
             try:
                 destination = self._router.choose_member(message.queue, message.from_agent, message.tried)
             except UnknownAgent:
@@ -190,20 +211,24 @@ class QueueSender:
                     self._request_outcomes_soon()
                 else:
                     number = outbox.append(route, message.envelope)
-            except BaseException as error:
+            except TimeoutError:
+                # ``_check_members`` has interrupted the wait, because another member has room now. This member was only
+                # full, so it may be tried again.
                 destination.outstanding -= 1
-                if isinstance(error, TimeoutError):
-                    # The member was only full, so it may be tried again.
-                    message.tried = message.tried[:-1]
-                if isinstance(error, PeerLost | TimeoutError):
-                    continue
+                message.tried = message.tried[:-1]
+                continue
+            except PeerLost:
+                destination.outstanding -= 1
+                continue
+            except BaseException:
+                destination.outstanding -= 1
                 raise
 
             message.destination = destination
             message.outbox = outbox
             message.number = number
             self._sent.setdefault(outbox, {})[number] = message
-            self._unasked[outbox].append(number)
+            self._outcomes_to_request[outbox].append(number)
             return True
 
     def member_with_room(self, message: QueuedMessage, excluding: Iterable[Destination]) -> Destination | None:
@@ -232,11 +257,11 @@ class QueueSender:
         # The scope has no deadline. ``_check_members`` gives it one to interrupt the wait.
         async with asyncio.timeout(None) as scope:
             if is_blocked:
-                self._blocked[scope] = message
+                self._blocked_sends[scope] = message
             try:
                 return await self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
             finally:
-                self._blocked.pop(scope, None)
+                self._blocked_sends.pop(scope, None)
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
         """Return a route for a message. The previous route is reused if possible, so that the messages form a batch.
@@ -263,11 +288,11 @@ class QueueSender:
     def _check_members(self, now: float) -> float:
         """Move messages away from stalled members. Returns when to check again."""
         # Interrupt each send that waits for a full member, if another member has room now.
-        for scope, message in list(self._blocked.items()):
+        for scope, message in list(self._blocked_sends.items()):
             member = message.tried[-1]
             is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
             if is_full and self.member_with_room(message, message.tried) is not None:
-                del self._blocked[scope]
+                del self._blocked_sends[scope]
                 scope.reschedule(self._runtime.loop.time())
 
         # Collect each member's unhandled messages. A member is stalled if its oldest one is the same as last time.
@@ -275,7 +300,7 @@ class QueueSender:
         for outbox in self._sent | self._runs:
             for message in self._split_runs(outbox).values():
                 held.setdefault(message.tried[-1], []).append(message)
-        before = self._oldest or {}
+        before = self._oldest
         self._oldest = {member: its_messages[0] for member, its_messages in held.items()}
         for member, its_messages in held.items():
             if before.get(member) is its_messages[0]:
@@ -290,42 +315,48 @@ class QueueSender:
         node = self._registry.table.nodes.get(member.node_id)
         if node is None or not node.record.is_revision_7:
             return
-        # The messages may belong to several queue groups. Each needs another member with room, and ``outstanding``
-        # becomes the highest number of unhandled messages among those members.
-        outstanding = 0
+        to_return = messages[self._fair_share(member, messages) :]
+        if not to_return:
+            return
+        for message in to_return:
+            message.is_reclaimed = True
+        first = to_return[0]
+        if first.outbox is not None and first.outbox.closed is None:
+            # For a queued message, CANCEL asks the member to return that message and all later ones.
+            first.outbox.append_about(Kind.CANCEL, self._route(first, member, first.outbox), first.number)
+
+    def _fair_share(self, member: Destination, messages: Sequence[QueuedMessage]) -> int:
+        """Return how many messages a stalled member may keep. If it has 10, and its substitute has 4, it keeps 7."""
+        # The messages may belong to several queue groups. Each group needs a substitute, and the busiest one counts.
+        substitute_load = 0
         one_per_queue = {message.queue: message for message in messages}
         for message in one_per_queue.values():
-            other = self.member_with_room(message, [member])
-            if other is None:
-                return
-            outstanding = max(outstanding, other.outstanding)
+            substitute = self.member_with_room(message, excluding=[member])
+            if substitute is None:
+                return len(messages)
+            substitute_load = max(substitute_load, substitute.outstanding)
 
-        # Round in favour of the stalled member, unless the others are idle. They then get even a single message.
-        kept = (len(messages) + outstanding + 1) // 2 if outstanding else len(messages) // 2
-        for message in messages[kept:]:
-            message.is_reclaimed = True
-        if kept < len(messages):
-            first = messages[kept]
-            if first.outbox is not None and first.outbox.closed is None:
-                # For a queued message, CANCEL asks the member to return that message and all later ones.
-                first.outbox.append_about(Kind.CANCEL, self._route(first, member, first.outbox), first.number)
+        if not substitute_load:
+            # Round down, so that an idle substitute gets even a single message.
+            return len(messages) // 2
+        return (len(messages) + substitute_load + 1) // 2
 
     # -- outcomes ------------------------------------------------------------------------------------------------------
 
     def _request_outcomes_soon(self) -> None:
-        if not self._is_ask_due:
-            self._is_ask_due = True
+        if not self._is_outcome_request_scheduled:
+            self._is_outcome_request_scheduled = True
             self._runtime.loop.call_soon(self._request_outcomes)
 
     def _request_outcomes(self) -> None:
         """Ask the receivers to report the outcomes of the messages that were sent in this tick."""
-        unasked = self._unasked
-        self._unasked = defaultdict(list)
+        unasked = self._outcomes_to_request
+        self._outcomes_to_request = defaultdict(list)
         self._routes = {}
         self.models.clear()
-        self._is_ask_due = False
-        if self._oldest is None:
-            self._oldest = {}
+        self._is_outcome_request_scheduled = False
+        if not self._is_checking_members:
+            self._is_checking_members = True
             self._runtime.timers.add(self._check_members, STALL_CHECK_S)
         for outbox, numbers in unasked.items():
             if outbox.closed is None:
@@ -380,14 +411,14 @@ class QueueSender:
                 continue
             if outcome == HANDLED:
                 self.end(message)
-            elif outcome in MOVED:
+            elif outcome in REDELIVERED_AFTER:
                 self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
             else:
                 self.end(message, failure_of(outbox, number, outcome, detail))
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
         """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
-        self._unasked.pop(outbox, None)
+        self._outcomes_to_request.pop(outbox, None)
         self._split_runs(outbox)
         for message in self._sent.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
@@ -402,7 +433,7 @@ class QueueSender:
 
     def unacknowledged(self) -> Counter[str]:
         counts: Counter[str] = Counter()
-        for outbox in self._sent | self._runs | self._stranded:
+        for outbox in self._sent | self._runs | self._sent_to_dead_nodes:
             counts.update(outbox.origin.node_id for _ in self._unacknowledged_in(outbox))
         return counts
 
@@ -410,18 +441,22 @@ class QueueSender:
         """Return the messages that a node has not acknowledged, and that no other node has been sent instead."""
         if outbox.closed is not None:
             return []
-        stranded = {message.number: message for message in self._stranded.get(outbox, ()) if message.outbox is outbox}
+        stranded = {
+            message.number: message for message in self._sent_to_dead_nodes.get(outbox, ()) if message.outbox is outbox
+        }
         messages = stranded | self._split_runs(outbox)
         return [message for number, message in messages.items() if not outbox.is_acknowledged(number)]
 
     def node_died(self, node_id: str) -> None:
         """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
         # First forget the messages that earlier dead nodes have acknowledged since.
-        remaining = {outbox: self._unacknowledged_in(outbox) for outbox in self._stranded}
-        self._stranded = {outbox: messages for outbox, messages in remaining.items() if messages}
+        remaining = {outbox: self._unacknowledged_in(outbox) for outbox in self._sent_to_dead_nodes}
+        self._sent_to_dead_nodes = {outbox: messages for outbox, messages in remaining.items() if messages}
         for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
-            self._stranded[outbox] = self._unacknowledged_in(outbox)
+            self._sent_to_dead_nodes[outbox] = self._unacknowledged_in(outbox)
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
+
+    # -- redelivering and ending messages ------------------------------------------------------------------------------
 
     def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
         message.leave_member()
@@ -455,6 +490,7 @@ class QueueSender:
             self.lose(message, error)
 
     def lose(self, message: QueuedMessage, error: NetworkError) -> None:
+        """End a message for which no member is left, and record its loss."""
         group, queue = message.queue
         text = f"the queue group {queue!r} of group {group!r} has no subscriber left to handle the message ({error})"
         prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
@@ -464,6 +500,7 @@ class QueueSender:
         self.end(message, error)
 
     def end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
+        """Free a message's slot, and wake the tasks that wait for its outcome."""
         message.leave_member()
         message.is_over = True
         message.error = error
@@ -476,7 +513,7 @@ class QueueSender:
         """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
         sent = [self._split_runs(outbox) for outbox in self._sent | self._runs]
         self._sent = {}
-        self._unasked.clear()
+        self._outcomes_to_request.clear()
         self.has_left = True
         for messages in sent:
             for message in messages.values():
@@ -578,15 +615,18 @@ class QueuedDelivery(Struct, eq=False):
     _run: QueuedRun | None = None  # If this is set, the only message is the run's record with the number ``_record``.
     _record: int = 0
 
-    @property
-    def _queued(self) -> Sequence[QueuedMessage]:
+    def _single_messages(self) -> Sequence[QueuedMessage]:
+        """Return the message's state in each queue group.
+
+        A message from the fast path has no state of its own, so this splits its run, unless it is already handled.
+        """
         run = self._run
         if run is None or self._record < run.first:
             return self._messages
         return (run.split()[self._record],)
 
     def is_sent(self, number: int) -> bool:
-        unfinished = (message for message in self._queued if not message.is_over)
+        unfinished = (message for message in self._single_messages() if not message.is_over)
         return self._topic.is_sent(number) and all(
             message.outbox is not None and message.outbox.is_sent(message.number) for message in unfinished
         )
@@ -595,7 +635,7 @@ class QueuedDelivery(Struct, eq=False):
         await self.acknowledged(number)
 
     def is_acknowledged(self, number: int) -> bool:
-        unfinished = (message for message in self._queued if not message.is_over)
+        unfinished = (message for message in self._single_messages() if not message.is_over)
         return self._topic.is_acknowledged(number) and all(
             message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in unfinished
         )
@@ -603,7 +643,7 @@ class QueuedDelivery(Struct, eq=False):
     async def acknowledged(self, number: int) -> None:
         """Wait until all receiving nodes have the message."""
         await self._topic.acknowledged(number)
-        for message in self._queued:
+        for message in self._single_messages():
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
@@ -611,12 +651,12 @@ class QueuedDelivery(Struct, eq=False):
 
         Ordinary subscribers are not waited for, because they do not report when they have handled a message.
         """
-        for message in self._queued:
+        for message in self._single_messages():
             await message.handled()
 
     def cause_of(self, number: int) -> str:
         """Return the reason why delivery failed, as far as this node knows."""
-        for message in self._queued:
+        for message in self._single_messages():
             error = message.error
             if error is not None:
                 return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST
