@@ -217,9 +217,9 @@ class HangWatchdog:
 
 
 def _validates_job_arguments(frame: FrameType) -> bool:
-    from zmesh.functions.jobs.replay.arguments import fix_arguments
+    from zmesh.functions.jobs.replay.arguments import decode_job_arguments
 
-    return frame.f_code is fix_arguments.__code__
+    return frame.f_code is decode_job_arguments.__code__
 
 
 def _request_time_left_s(frame: FrameType) -> float | None:

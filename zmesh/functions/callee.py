@@ -88,12 +88,20 @@ class CallOptions(TypedDict, total=False):
 
 
 class Callee(NamedTuple):
-    """A function as its caller sees it: enough to encode arguments and decode results. Any thread may use it."""
+    """A function as its caller sees it: enough to encode arguments and decode results. Any thread may use it.
+
+    How much is known depends on what the user has passed to ``remote``:
+
+        the argument                  is kept as     calls are encoded as
+        the function itself           ``signature``  MessagePack, by the function's annotations
+        its description from a list   ``info``       JSON
+        only its name                 ``name``       MessagePack, without types
+    """
 
     name: str
     # The signature is None if the function is known by its name alone.
     signature: Signature | None = None
-    # The options of the function's decorator.
+    # The options with which ``@zmesh.function`` has marked the function, such as ``raises`` and ``durable``.
     marks: FunctionOptions = FunctionOptions()
     is_stream: bool = False
     # Decodes a result, or an item of a stream.
@@ -132,9 +140,13 @@ class Callee(NamedTuple):
         return self.signature is None and has_instances([*args, *kwargs.values()])
 
     def pack(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str], info: FunctionInfo | None = None
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str], fetched: FunctionInfo | None = None
     ) -> bytes:
-        """Encode arguments. ``names`` and ``info`` describe a function that is known by its name alone."""
+        """Encode the arguments of a call. Raises ``InvalidArguments``.
+
+        Without the function's code, the caller must get two things from a worker first: the ``names`` of the
+        parameters, if there are positional arguments, and the ``fetched`` description, if ``may_need_class_names``.
+        """
         try:
             if self.key is not None:
                 if "key" in kwargs:
@@ -154,17 +166,25 @@ class Callee(NamedTuple):
             if self.info is not None:
                 return pack_named(self.name, _without_defaults(self.info, named), partial(write, as_json=True))
 
-            # The worker may ask for the class names of all instances. Otherwise, add them only where that is safe.
-            if info is not None and info.arguments.get(NAMES_CLASSES):
-                return pack_named(self.name, named, write_with_class_names)
-            schemas = {} if info is None else info.arguments.get("properties", {})
-            for name, schema in schemas.items():
-                if name in named and has_instances([named[name]]) and accepts_class_names(schema):
-                    named[name] = with_likely_names(named[name])
-            return pack_named(self.name, named)
+            if fetched is None:
+                return pack_named(self.name, named)
+            return self._pack_with_class_names(named, fetched)
         except InvalidArguments as error:
+            # If the caller is itself a served function or a job, this must not look like an error in its own arguments.
             error.is_of_call = True
             raise
+
+    def _pack_with_class_names(self, named: dict[str, Any], description: FunctionInfo) -> bytes:
+        """Encode arguments so that a ``Dog`` arrives as a ``Dog``, although the parameter may declare an ``Animal``."""
+        worker_wants_all_names = description.arguments.get(NAMES_CLASSES)
+        if worker_wants_all_names:
+            return pack_named(self.name, named, write_with_class_names)
+
+        # An old worker takes a class name for an unknown field, so add names only where such a field is ignored.
+        for name, schema in description.arguments.get("properties", {}).items():
+            if name in named and has_instances([named[name]]) and accepts_class_names(schema):
+                named[name] = with_likely_names(named[name])
+        return pack_named(self.name, named)
 
 
 def _without_defaults(info: FunctionInfo, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -189,7 +209,7 @@ def _read_json(info: FunctionInfo, reply: bytes) -> Any:
 
 
 def _signature_of(function: Any, name: str | None) -> Signature:
-    """Return a cached signature. Reading one costs dozens of calls, and many programs make a remote per call."""
+    """Return a cached signature. Inspecting a function is slow, and many programs create a remote for each call."""
     is_method = inspect.ismethod(function)
     key = function.__func__ if is_method else function
     if not inspect.isfunction(key):
@@ -228,8 +248,15 @@ def checked_call_options(function: str, given: CallOptions) -> dict[str, Any]:
     return options
 
 
+# -- for type checkers only --------------------------------------------------------------------------------------------
+#
+# The overloads of ``remote`` drop a first parameter that accepts a ``Context``, because callers do not pass it. But the
+# parameter of ``def show(value: object)`` accepts a ``Context`` too, and must stay. The protocols below match such
+# functions first, by testing whether the parameter also accepts an unrelated class.
+
+
 class _NoContext:
-    """For type checkers: only ``object`` and ``Any`` accept it."""
+    """A class that only a parameter of the type ``object`` or ``Any`` accepts."""
 
 
 class TakesAnything(Protocol[P, R_co]):

@@ -1,4 +1,8 @@
-"""``FunctionServer`` receives the calls of a served function, runs the function, and returns the replies."""
+"""``FunctionServer`` receives the calls of a served function, runs the function, and returns the replies.
+
+A *plain* function is one that is not async. An *invocation* is the state behind the ``zmesh.Context`` of one call. The
+``Context`` that this module imports is unrelated: it holds a call's context variables.
+"""
 
 from __future__ import annotations
 
@@ -110,6 +114,7 @@ class FunctionServer:
         self._max_bytes = runtime.max_message_bytes
         self.network = network
         self.new_context = partial(signature.context_class, network)
+        # The durations and errors of recent calls, for the function's statistics.
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock
 
@@ -149,7 +154,10 @@ class FunctionServer:
         self._is_direct = not (options.concurrency or signature.takes_context or middleware)
         self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
+        # ``resumable`` sets an attribute, which a bound method does not accept. An empty ``partial`` does.
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
+
+    # -- handling a call -----------------------------------------------------------------------------------------------
 
     async def _handle(self, message: ReceivedMessage) -> Any:
         """Handle a call, and return the encoded result. For a streaming call, return an async generator instead."""
@@ -173,6 +181,8 @@ class FunctionServer:
         serving = None if self._access.policy is None else SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
+            # The mailbox sends the items as a stream, or joins them into one reply. Lines of JSON can simply be joined,
+            # but MessagePack items need an array around them.
             return items if message._is_stream or is_json(payload) else await self._collect_items(items)
 
         try:
@@ -183,7 +193,7 @@ class FunctionServer:
             else:
                 result = await self._function(**arguments)
         except BaseException as error:
-            self.fail(error, message, began)
+            self.record_and_wrap_error(error, message, began)
             raise
 
         # ``reply_with`` is inlined here, because this is the hot path.
@@ -194,7 +204,7 @@ class FunctionServer:
             raise
         self.history.record(began, message._deadline)
         if serving is not None:
-            # A variable that stayed set would cost the next call a new task.
+            # The mailbox reuses this task for the next call only if its context variables are unchanged.
             SERVING.reset(serving)
         return reply
 
@@ -230,15 +240,18 @@ class FunctionServer:
         self.history.record(began, message._deadline)
         return reply
 
-    def fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
-        """Record a failed call in the statistics.
+    def record_and_wrap_error(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
+        """Record a failed call in the statistics, and raise a wrapper if ``error`` cannot be sent as it is.
 
-        Some errors must be wrapped before they are sent, such as ``SystemExit`` and the types in ``raises``. For those
-        errors, this method raises the wrapper.
+        ``SystemExit`` and the types in ``raises`` need a wrapper. If this method returns, re-raise the original error.
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
-            self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
+            # A cancellation counts as an error only if the call has timed out. The caller's timer may fire up to
+            # ``EARLY_S`` before the deadline on this node.
+            timeout_at = None if message._deadline is None else message._deadline - EARLY_S
+            self.history.record(began, timeout_at)
         elif isinstance(error, self.raises):
+            # A declared exception is a normal outcome.
             self.history.record(began)
         else:
             self.history.record_error(began)
@@ -281,6 +294,7 @@ class FunctionServer:
 
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise ``error`` as an ``ExpectedError`` if its type is listed in ``raises`` and the caller awaits a reply."""
+        # ``is_of_call`` means that the error comes from a call that this function has made to another one.
         rejects_own_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
         is_expected = isinstance(error, self.raises) and not rejects_own_arguments
         if is_expected and message.message_type is MessageType.QUERY:
@@ -290,12 +304,14 @@ class FunctionServer:
         """Bind the function to its arguments. Also returns the state behind its ``Context``, if it takes one."""
         if not self.signature.takes_context:
             return partial(self._function, **arguments), None
-        call = PlainCall(message, self.threads, self.step_threads, self.raises)
-        call.use_middleware(self._middleware, self.name)
-        return partial(self._function, self.new_context(call), **arguments), call
+        invocation = PlainCall(message, self.threads, self.step_threads, self.raises)
+        invocation.use_middleware(self._middleware, self.name)
+        return partial(self._function, self.new_context(invocation), **arguments), invocation
 
     def _describe(self, message: ReceivedMessage) -> CallInfo:
         return CallInfo(kind="call", function=self.name, caller=message.sender_node or "")
+
+    # -- for the job worker and the node -------------------------------------------------------------------------------
 
     async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
         """Run the function as a job. The caller must already hold a concurrency slot."""
@@ -330,9 +346,11 @@ class FunctionServer:
         self.step_threads.close()
         self.history.remove_sampled_queue(self)
 
+    # -- calls with a slot, a context or middleware --------------------------------------------------------------------
+
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         """Run a call that needs a concurrency slot, a context or middleware."""
-        call, context = self._bound(message, arguments)
+        call, invocation = self._bound(message, arguments)
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
             if self._middleware is not None:
@@ -340,8 +358,8 @@ class FunctionServer:
                 return await self._middleware.run(self._describe(message), call, in_thread)
             return await (self._call_in_thread(slot, call) if self._is_plain else call())
         except asyncio.CancelledError:
-            if context is not None:
-                context.stop()
+            if invocation is not None:
+                invocation.stop()
             raise
         finally:
             if slot is not None:
@@ -350,9 +368,11 @@ class FunctionServer:
     def _call_in_thread(self, slot: _CallSlot | None, call: Callable[[], Any]) -> Awaitable[Any]:
         return self.threads.call(call, None if slot is None else slot.shared())
 
+    # -- streams -------------------------------------------------------------------------------------------------------
+
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         """Run a streaming function, and yield its encoded items. In JSON, each item is one line."""
-        call, context = self._bound(message, arguments)
+        call, invocation = self._bound(message, arguments)
         write = self.signature.write_reply
         as_json = is_json(message.payload)
         # A stream that resumes on this worker skips the items that its caller already has.
@@ -370,11 +390,11 @@ class FunctionServer:
                         else:
                             yield write(item, message.payload)
                 except (asyncio.CancelledError, GeneratorExit):
-                    if context is not None:
-                        context.stop()
+                    if invocation is not None:
+                        invocation.stop()
                     raise
         except BaseException as error:
-            self.fail(error, message, began)
+            self.record_and_wrap_error(error, message, began)
             raise
         else:
             self.history.record(began)
@@ -440,7 +460,9 @@ class FunctionServer:
 class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     """A call of a synchronous function that runs without an asyncio task.
 
-    The thread pool uses this object as a ``WorkItem``, and the mailbox uses it as a ``DeferredReply``.
+    The thread pool uses this object as a ``WorkItem``, and the mailbox uses it as a ``DeferredReply``. A thread calls
+    ``run``. The event loop then calls the object itself, which notifies the mailbox. The mailbox finally gets the reply
+    from ``result``, as it would from a future.
     """
 
     server: FunctionServer
@@ -500,9 +522,9 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
             if self.is_cancelled:
                 raise asyncio.CancelledError
             if error is not None:
-                outcome_of(result, error)
+                outcome_of(result, error)  # This raises the error, wrapped if necessary.
         except BaseException as failure:
-            self.server.fail(failure, self.message, self.began)
+            self.server.record_and_wrap_error(failure, self.message, self.began)
             raise
         # A synchronous decorator around an ``async def`` returns an awaitable.
         if issubclass(type(result), Awaitable):
@@ -516,7 +538,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         try:
             result = await awaitable
         except BaseException as error:
-            self.server.fail(error, self.message, self.began)
+            self.server.record_and_wrap_error(error, self.message, self.began)
             raise
         return self.server.reply_with(result, self.message, self.began)
 

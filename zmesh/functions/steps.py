@@ -111,8 +111,14 @@ def _inspect(work: Any, name: str) -> _Function:
 class Step:
     """One call of ``Context.step``: what to run, its identity, and how its result is encoded.
 
-    ``is_wrapped`` says that ``as_step`` has chosen the id. The user has then not promised that the id alone identifies
-    the call. Raises ``UsageError`` for a function that cannot be a step.
+    There are three kinds of steps:
+
+        created by                 id                   a replay gives the recorded result to a call with
+        context.step(f, x)         None                 the same function and equal arguments
+        context.step_with(id=...)  chosen by the user   the same id, even if the arguments have changed
+        zmesh.as_step(f)           the function's name  the same id, and equal arguments apart from timestamps
+
+    The last kind is called *wrapped*. The constructor raises ``UsageError`` for a function that cannot be a step.
     """
 
     def __init__(
@@ -140,15 +146,14 @@ class Step:
         self.id = step_id
         # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly examined.
         self.has_chosen_id = step_id is not None and not is_wrapped
-        # A recorded call matches this call only if this many of their leading checksums agree (see ``checksums``). The
-        # number is 0 unless the step is wrapped.
+        self._is_wrapped = is_wrapped
+        # How many of the leading ``checksums`` must agree with the recorded ones: all for a wrapped step, else none.
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
-        # The contents of the arguments at the time of the call, from ``remember_arguments`` until ``fix_arguments``.
-        self._at_call: ContentsCheckpoint | None = None
-        # The same checkpoint afterwards, if the step has got copies of any arguments.
-        self._with_copies: ContentsCheckpoint | None = None
+        # The section "arguments" below explains these two checkpoints.
+        self._contents_at_call: ContentsCheckpoint | None = None
+        self._checkpoint_to_merge: ContentsCheckpoint | None = None
 
         # ``name`` is shown in the job's list of steps. ``label`` is the qualified name that identifies the function.
         # ``is_plain`` says that the function is not async, and so runs in a thread.
@@ -229,27 +234,34 @@ class Step:
         if self.id is None:
             return checksums_of(self._named)
 
+        # An argument is identified by its position if it has one, so that a parameter can be renamed.
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
         actor_key = work._key if isinstance(work, RemoteFunction) else None
         checksums = {"the actor": plain_checksum("actor", actor_key)}
-        # Users choose an id because the arguments have random ids, so those must not count anywhere.
+
+        # Users give a step an id when its arguments vary between attempts. ``as_prose`` then makes the checksums ignore
+        # dates and random ids in every value, and not only in prose.
         checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
         # A wrapped function without arguments is not identified by its closure, which may hold a counter.
-        is_wrapped = self.binding > 0
         has_arguments = bool(self.call.args or self.call.keywords)
-        data = [] if is_wrapped and not has_arguments else self._serializable_arguments
+        if self._is_wrapped and not has_arguments:
+            return checksums
 
         def sort_key(argument: tuple[str, Any, bytes]) -> str:
             name, _, _ = argument
             return str(positions.get(name, name))
 
-        for name, value, form in sorted(data, key=sort_key):
-            if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
-                is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
-                is_ignored = is_large or is_in_use(value)
-                key = positions.get(name, name)
-                checksums[name] = WILDCARD if is_ignored else checksum(key, value, name)
+        for name, value, form in sorted(self._serializable_arguments, key=sort_key):
+            is_default = form == self._parameters.defaults.get(name)
+            if is_default or len(checksums) >= MAX_PATHS:
+                continue
+            is_too_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
+            if is_too_large or is_in_use(value):
+                # The value cannot be compared, so its checksum agrees with any other.
+                checksums[name] = WILDCARD
+            else:
+                checksums[name] = checksum(positions.get(name, name), value, name)
         return checksums
 
     def spelling(self, is_in_use: Callable[[object], bool]) -> bytes | None:
@@ -257,8 +269,8 @@ class Step:
 
         Unlike ``identity``, this key does not change when the function's defaults or parameter names do.
 
-        For a wrapped call whose arguments contain a temporary path, the key consists of the id and of checksums that
-        ignore the path's random name. The checksums that version 0.7 has recorded include that name.
+        A wrapped call has such a key only if an argument names a temporary file, whose name is new in each attempt.
+        The key ignores that name. The ordinary checksums cannot, because they must match those of version 0.7.
         """
         if self.binding and self._has_temporary_path:
             return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
@@ -311,6 +323,13 @@ class Step:
             return None
 
     # -- arguments -----------------------------------------------------------------------------------------------------
+    #
+    # A step does not start at the moment of its call, and the job may change an argument in between. For example,
+    # it may create a step that sends a batch, clear that batch, and only then await the step.
+    #
+    # The step must still see the full batch, by which it was identified. So ``remember_arguments`` saves the contents
+    # at the call, and ``copy_changed_arguments`` gives the step a copy of each object that has changed since. After the
+    # step, ``merge_copies`` applies its own changes to the originals.
 
     def mutable_arguments(self) -> dict[int | str, Any]:
         """Return the arguments that the step may change.
@@ -320,7 +339,7 @@ class Step:
         if self._is_remote or self._has_only_scalars:
             return {}
 
-        # Key each argument by its position, even if it was passed by keyword. A step with an id uses the names instead.
+        # ``f(items)`` and ``f(items=items)`` must give the same key, so first key each argument by its position.
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
         for name, value in self.call.keywords.items():
@@ -328,9 +347,11 @@ class Step:
                 arguments[names.index(name)] = value
             else:
                 arguments[name] = value
-        renamed: dict[int | str, str] = {} if self.id is None else dict(enumerate(names))
+
+        # A step with an id is still recognized if its parameters are reordered, so it uses their names instead.
+        name_by_position: dict[int | str, str] = {} if self.id is None else dict(enumerate(names))
         mutable = {
-            renamed.get(key, key): value
+            name_by_position.get(key, key): value
             for key, value in arguments.items()
             if type(value) not in SCALARS and not isinstance(value, ContextParameter)
         }
@@ -345,7 +366,7 @@ class Step:
         for key, argument in arguments.items():
             tracked = TrackedArgument(argument)
             saved.update(id(baseline.value) for baseline in tracked.baselines.values() if baseline.is_complete)
-            if not tracked.is_complete:
+            if not tracked.is_fully_tracked:
                 names: dict[int | str, str] = dict(enumerate(self._parameters.positional))
                 warn_once(
                     f"the argument {names.get(key, key)} of the step {qualified_name(self.call.func)} is too large to "
@@ -363,26 +384,28 @@ class Step:
         if self._has_only_scalars:
             return
         if self._is_remote:
+            # A remote function cannot change the caller's objects, so a plain copy is enough.
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
         elif self.mutable_arguments():
-            self._at_call = self.checkpoint()
+            self._contents_at_call = self.checkpoint()
             self._is_in_use = is_in_use
-            asyncio.get_running_loop().call_soon(self.fix_arguments)
+            # Compare as soon as the job's code yields to the event loop, even if it does not await this step yet.
+            asyncio.get_running_loop().call_soon(self.copy_changed_arguments)
 
-    def fix_arguments(self) -> None:
+    def copy_changed_arguments(self) -> None:
         """Replace the objects that the job has changed since ``remember_arguments`` by copies."""
-        checkpoint = self._at_call
-        self._at_call = None
+        checkpoint = self._contents_at_call
+        self._contents_at_call = None
         if checkpoint is not None and checkpoint.has_changed(ignore=self._is_in_use):
             keywords = {name: checkpoint.as_it_was(value) for name, value in self.call.keywords.items()}
             self.call = partial(self.call.func, *map(checkpoint.as_it_was, self.call.args), **keywords)
-            self._with_copies = checkpoint
+            self._checkpoint_to_merge = checkpoint
 
     def merge_copies(self) -> None:
         """After the step has ended, apply its changes of the copies to the originals. Raises ``UsageError``."""
-        if self._with_copies is not None:
-            self._with_copies.merge_copies(self.name)
+        if self._checkpoint_to_merge is not None:
+            self._checkpoint_to_merge.merge_copies(self.name)
 
     # -- results -------------------------------------------------------------------------------------------------------
 

@@ -5,6 +5,12 @@ The general path handles what msgspec would lose or not check, such as subclasse
 see ``sending.py`` and ``loading.py``. The choice depends on the type's *traits*, which say what can occur within it
 (``graph.py``), and on *marks*: byte sequences that reveal a class name or a UTC offset in a payload (``wire.py``).
 
+``Reader.read`` and ``Writer.write`` are the complete interfaces. Code that runs for each message first tries their
+attribute ``quickly``, the fastest MessagePack function for the type, and calls the method only if that raises.
+
+*Declared only* means that a value has just the fields of its annotation, without what a subclass adds. That applies to
+all JSON, and to MessagePack that passes through the gateway (see ``declared.py``).
+
 Nothing is pickled. A receiver builds only the classes that its annotations name, and their loaded subclasses.
 """
 
@@ -133,15 +139,18 @@ def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
     Opaque bytes stay bytes, unless the receiver has declared another type. Then they are read as by ``unpack``, or else
     as a string in UTF-8, so that byte-level senders and those of earlier versions reach typed receivers.
     """
+    # ``Encoding.BYTES`` is 0, so any other value means that the sender has declared JSON or MessagePack.
     if encoding:
         return reader.read(payload, as_json=encoding == _JSON)
+
+    # Bytes and text are wrapped in MessagePack with ``write``, so that the reader can check their constraints.
     kind = reader.type.core.annotation
     if kind in (Any, object, bytes):
         return reader.read(write(payload))
     has_json = kind is not str and len(payload) > 1 and is_json(payload)
-    is_marked = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
+    has_declared_only_header = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
     try:
-        return reader.read(payload, as_json=has_json, declared_only=is_marked)
+        return reader.read(payload, as_json=has_json, declared_only=has_declared_only_header)
     except Mismatch:
         with suppress(Mismatch, UnicodeDecodeError):
             return reader.read(write(str(payload, "utf-8")))
@@ -336,16 +345,29 @@ class Reader:
         # ``read``.
         self.quickly: Callable[[Payload], Any] = self._load
         if kind.is_for_msgspec:
-            annotation = Any if isinstance(kind, graph.Untyped) else kind.annotation
-            # Where no annotation announces an array, only the loader finds it.
-            has_hidden_arrays = graph.UNTYPED in traits or traits >= {graph.PYDANTIC, graph.ARRAYS}
-            ext_hook = _stop_at_extension if has_hidden_arrays else _extension
-            decoder = msgspec.msgpack.Decoder(annotation, dec_hook=loading.load_from_msgpack, ext_hook=ext_hook)
-            self._msgpack = decoder.decode
-            self.quickly = self._read_msgpack_checked if self._marks or self._has_floats else self._msgpack
-            # Decimals within a model need the loader, because msgspec's hook would get them as floats.
-            if not traits >= {graph.PYDANTIC, graph.DECIMALS}:
-                self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
+            self._use_msgspec()
+
+    def _use_msgspec(self) -> None:
+        """Create msgspec's decoders for the fast path."""
+        traits = self.type.traits
+        annotation = Any if isinstance(self.type, graph.Untyped) else self.type.annotation
+
+        # The bytes of a numpy array are a MessagePack extension. msgspec can build the array only where it sees the
+        # annotation, and not within ``Any`` or a pydantic model. There, any extension hands over to the loader.
+        has_hidden_arrays = graph.UNTYPED in traits or traits >= {graph.PYDANTIC, graph.ARRAYS}
+        ext_hook = _stop_at_extension if has_hidden_arrays else _extension
+        decoder = msgspec.msgpack.Decoder(annotation, dec_hook=loading.load_from_msgpack, ext_hook=ext_hook)
+        self._msgpack: Callable[[Payload], Any] = decoder.decode
+
+        may_be_inexact = bool(self._marks) or self._has_floats
+        self.quickly = self._read_msgpack_checked if may_be_inexact else self._msgpack
+
+        # In JSON, decimals within a model need the loader, because msgspec's hook would get them as floats.
+        may_lose_digits = traits >= {graph.PYDANTIC, graph.DECIMALS}
+        if not may_lose_digits:
+            self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
+
+    # -- reading a payload ---------------------------------------------------------------------------------------------
 
     def read(self, payload: Payload, *, as_json: bool = False, declared_only: bool = False) -> Any:
         """Decode and validate a payload. Raises ``Mismatch``.
@@ -426,36 +448,53 @@ class Reader:
             checks.set_class_defaults(self.type, value)
         return value
 
+    # -- recording the result of a job's step --------------------------------------------------------------------------
+    #
+    # A replayed job must get exactly the value that its first run got. Where ordinary MessagePack would change the
+    # value, as it turns an untyped tuple into a list, a self-describing *snapshot* is stored instead.
+
     def record(self, value: object) -> bytes:
         """Encode a value for a job's history, so that ``restore`` returns exactly that value. Raises ``Mismatch``.
 
         A value that is no instance of the type, such as a dict for a dataclass, is converted or refused by ``restore``.
         """
+        # A simple scalar is restored exactly, unless a validator of pydantic changes it.
         cls = type(value)
         is_small_int = type(value) is int and value.bit_length() < 64
         is_simple = is_small_int or cls in (type(None), bool, str, float, bytes)
         if is_simple and graph.PYDANTIC not in self.type.traits:
             return write(value)
+
         if self._skips_validation(value):
             return self.record_checked(value)
+
+        # A snapshot is restored without validation, so only a valid instance may become one.
         try:
             if not graph.is_instance(self.type, value):
                 return self.writer.write(value)
             checks.check_constraints(self.type, value, all_of_them=True)
         except RecursionError:
+            # The value is too deep to check. ``write`` either copes with it, or raises a helpful error.
             return write(value)
         return self.record_checked(value)
 
     def _skips_validation(self, value: Any) -> bool:
         """Whether a library's instance is recorded as it is, even if its fields do not match their annotations.
 
-        API clients override ``model_construct`` to accept any reply, and return a ``Parsed`` for a ``Parsed[City]``.
+        API clients, such as OpenAI's, build their models without validation, by overriding ``model_construct``. Such a
+        model, or any instance under ``keeps_classes``, only needs to have a declared class. Type arguments are ignored,
+        because these clients return a bare ``Parsed`` where their annotation says ``Parsed[City]``.
         """
         is_unvalidated = wire.is_model(type(value)) and not value.model_construct.__module__.startswith("pydantic.")
+        if not (is_unvalidated or self._keeps_classes):
+            return False
+
         core = self.type.core
         members = core.leaves if isinstance(core, graph.Alternatives) else [core]
-        origins = (graph.generic_origin(member.core.cls) for member in members if isinstance(member.core, Record))
-        return (is_unvalidated or self._keeps_classes) and any(cls in type(value).__mro__ for cls in origins)
+        for member in members:
+            if isinstance(member.core, Record) and graph.generic_origin(member.core.cls) in type(value).__mro__:
+                return True
+        return False
 
     def record_checked(self, value: object) -> bytes:
         """Like ``record``, but without validation, for a value that ``read`` has returned.
@@ -465,7 +504,8 @@ class Reader:
         snapshot = self._snapshots.write(value)
         with suppress(Mismatch):
             data = write(value)
-            if self._snapshots.write(self.restore(data)) == snapshot:
+            survives_round_trip = self._snapshots.write(self.restore(data)) == snapshot
+            if survives_round_trip:
                 # The plain form is preferred, because every version reads it, and it tolerates changes of the type.
                 return data
         return snapshot
@@ -473,6 +513,8 @@ class Reader:
     def restore(self, data: Payload) -> Any:
         """The value that ``record`` or ``write`` has encoded. Raises ``Mismatch``."""
         return self._snapshots.read(data) if wire.is_snapshot(data) else self.read(data)
+
+    # -- created on first use ------------------------------------------------------------------------------------------
 
     @cached_property
     def writer(self) -> Writer:

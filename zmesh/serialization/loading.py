@@ -142,14 +142,14 @@ class Loader:
         "_is_plain",
         "_loss_warnings",
         "_matched_names",
-        "_members",
         "_nearest",
+        "_sender_classes",
     )
 
     def __init__(self, decoded: wire.Decoded | None = None, members: Members = (), *, is_json: bool = False) -> None:
         """Create a loader for the payload ``decoded``. msgspec's hooks have no such object, and pass ``is_json``."""
         # These are the classes in the sender's type, if that is known.
-        self._members = members
+        self._sender_classes = members
         self._is_json = decoded.is_json if decoded else is_json
         # If this is true, a class name in the data selects no subclass.
         self._is_declared_only = decoded.is_declared_only if decoded else is_json
@@ -161,7 +161,8 @@ class Loader:
         # This is true in the second pass of ``load_whole``, which checks each integer that becomes a float.
         self._checks_floats = False
 
-        # This caches the chosen type and the loaded value, or the error, by the declared type and the data's ``id``.
+        # This caches each choice between the members of a union, or between a class and its subclasses. The key is the
+        # declared type and the data's ``id``. The value is the chosen type with the loaded value, or else the error.
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         # How many instances ``_prepare`` has built. Data that contains one cannot be given to pydantic as JSON.
         self._built_instances = 0
@@ -215,8 +216,8 @@ class Loader:
                 return self._named_instance(kind, record, value)
 
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
-        is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
-        if is_quick and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
+        may_use_msgspec = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
+        if may_use_msgspec and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
             with suppress(*_MSGSPEC_ERRORS):
                 return self._convert_with_msgspec(kind, value)
         return self.build(kind, value)
@@ -257,6 +258,8 @@ class Loader:
                 return read_array(value if is_packed_array(value) else self._untyped(value), kind.scalar_type)
         return self._untyped(value)
 
+    # -- one method for each kind of type ------------------------------------------------------------------------------
+
     def _load_constrained(self, kind: Constrained | Delegated, value: Any) -> Any:
         # None means that only pydantic could validate the type, and that pydantic is not available for it.
         if kind.constraints is None:
@@ -273,6 +276,7 @@ class Loader:
         cls = kind.cls
         if type(value) is cls:
             return value
+        # The only scalar with this trait is a ``Literal`` of enum members.
         if graph.NOT_FOR_MSGSPEC in kind.traits:
             return _enum_literal(kind, value)
         if cls is msgspec.Raw:
@@ -387,18 +391,23 @@ class Loader:
     # -- subclasses ----------------------------------------------------------------------------------------------------
 
     def _names_subclass(self, declared: Record, value: Any) -> bool:
-        """Whether data names a subclass. An unrelated name is ignored: the sender may have a stub, or a new name."""
+        """Whether the data names a subclass of ``declared``. Also counts the name as matched or ignored.
+
+        The name of an unrelated class is ignored, because the sender may use a stub, or may have renamed the class. But
+        if the sender's type is ``Cat | Dog``, a ``Dog`` is no renamed ``Cat``, and raises ``Mismatch``.
+        """
         if self._is_declared_only or type(value) is not dict or CLASS_KEY not in value:
             return False
         if declared.flavor is Flavor.TYPED_DICT or declared.is_root:
             return False
         nearest = self._nearest_class(declared, value)
         if nearest is None:
-            if classes.is_other_member(declared.cls, classes.names_in(value), self._members):
+            if classes.is_other_member(declared.cls, classes.names_in(value), self._sender_classes):
                 raise Mismatch("", f"expected `{declared.cls.__name__}`, got {shown(classes.names_in(value)[0])}")
             self._ignored_names += 1
             return False
         self._matched_names += 1
+        # A distance above 0 means that the named subclass is not loaded, and that ``cls`` is one of its bases.
         cls, distance = nearest
         return cls != graph.generic_origin(declared.cls) or distance > 0
 
@@ -526,6 +535,8 @@ class Loader:
         # MessagePack has field names as keys. They must be turned into aliases if pydantic would confuse the two, or is
         # too old to accept names.
         by_alias = not self._is_json and (graph.ALIAS_CLASH in kind.traits or not wire.validates_by_name())
+
+        # JSON data is validated in pydantic's JSON mode, unless ``_prepare`` puts finished instances into it.
         instances_before = self._built_instances
         has_no_metadata = kind.annotation is kind.inner.annotation
         prepared = self._prepare(kind.inner, value, by_alias, is_chosen=has_no_metadata)
@@ -548,6 +559,9 @@ class Loader:
 
     def _prepare(self, kind: Type, value: Any, by_alias: bool, *, is_chosen: bool = False) -> Any:  # noqa: C901  # one case for each kind of type
         """Rewrite data so that pydantic builds exactly what was sent. Most errors are left for pydantic to find.
+
+        pydantic knows nothing of zmesh's class names and packed arrays, so those become instances here. With
+        ``by_alias``, the names of fields become their aliases.
 
         With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
         """
@@ -620,8 +634,11 @@ class Loader:
         return prepared
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
-        """Choose the member here if pydantic might choose another one, or would take exponential time."""
-        is_map = type(value) is dict
+        """Prepare the data of a union for pydantic.
+
+        pydantic would choose a member by its own rules. Where that could go wrong, this method chooses the member, and
+        returns a finished value. Otherwise, it returns data, and leaves the choice to pydantic.
+        """
         if self._must_choose(union, value):
             self._built_instances += 1
             _, loaded = self.choose(union, value)
@@ -629,30 +646,37 @@ class Loader:
         try:
             candidates = candidates_for(union, value, is_json=self._is_json)
         except Mismatch:
+            # No member fits, which pydantic will report.
             return self._untyped(value)
-
+        likeliest = candidates[0]
         is_ambiguous = len(candidates) > 1
-        is_ambiguous_map = is_map and is_ambiguous and not union.is_discriminated
-        is_scalar_or_ambiguous_list = not is_map and (type(value) is not list or is_ambiguous)
-        if is_ambiguous_map:
-            # In these cases, the preparation of the map depends on its member.
-            matters = by_alias or self._checks_floats or not self._is_plain
-            if matters or (not self._is_json and _has_earlier_rival(union, candidates[0], value)):
-                self._built_instances += 1
-                _, loaded = self.choose(union, value)
-                return loaded
-        elif is_scalar_or_ambiguous_list and not self._is_json:
-            # pydantic reads MessagePack data in lax mode, and might coerce the value to another member.
-            with suppress(Mismatch):
-                member, loaded = self.choose(union, value)
-                # pydantic would run the validators of a loaded value a second time.
-                if graph.VALIDATORS not in member.traits:
-                    return loaded
 
-        # pydantic will choose the member, but the value's parts may still need preparation.
-        assumes_first_candidate = self._has_class_names if is_map else self._is_json
-        if not is_ambiguous or assumes_first_candidate:
-            return self._prepare(candidates[0], value, by_alias)
+        if type(value) is dict:
+            if is_ambiguous and not union.is_discriminated:
+                # A map can be rewritten only if its class is known. And a MessagePack sender writes all fields, so
+                # pydantic must not choose a larger class and fill in its defaults.
+                needs_rewriting = by_alias or self._checks_floats or not self._is_plain
+                if needs_rewriting or (not self._is_json and _has_earlier_rival(union, likeliest, value)):
+                    self._built_instances += 1
+                    _, loaded = self.choose(union, value)
+                    return loaded
+            is_member_known = not is_ambiguous or self._has_class_names
+        elif self._is_json:
+            is_member_known = True
+        else:
+            # pydantic reads MessagePack data in lax mode, and might coerce a scalar or a list to another member.
+            is_scalar = type(value) is not list
+            if is_scalar or is_ambiguous:
+                with suppress(Mismatch):
+                    member, loaded = self.choose(union, value)
+                    # pydantic would run the validators of a loaded value a second time.
+                    if graph.VALIDATORS not in member.traits:
+                        return loaded
+            is_member_known = not is_ambiguous
+
+        # pydantic will choose. If the likeliest member can be assumed, prepare the value's parts for that member.
+        if is_member_known:
+            return self._prepare(likeliest, value, by_alias)
         return self._untyped(value)
 
     def _must_choose(self, union: Alternatives, value: Any) -> bool:

@@ -2,6 +2,12 @@
 
 ``graph.py`` defines the nodes of the graph and their *traits*. ``resolve`` works in three passes: it builds a node for
 each part of the annotation, propagates the traits to the enclosing types, and rejects unsupported types.
+
+For example, ``list[Annotated[float, Meta(ge=0)]]`` becomes ``Container -> Constrained -> Scalar``. The scalar has the
+trait ``FLOATS``, and the second pass gives that trait to the other two nodes.
+
+A ``hint`` is the annotation of a field, and a ``note`` is one item of the metadata in ``Annotated``. A ``Delegated``
+node is validated by pydantic, through its ``adapter``. That adapter is None if pydantic is missing or rejects the type.
 """
 
 from __future__ import annotations
@@ -122,20 +128,21 @@ def specialized(cls: Any, base: Any) -> Any:
 
     For example, given ``class Crate(Box[T])`` and the base ``Box[int]``, this returns ``Crate[int]``.
     """
-    # In that example, ``variables`` has the subclass's parameter T, ``passed`` has what the subclass passes to its base
-    # (also T), and ``arguments`` has int.
+    # In that example, ``own_variables`` is (T,), ``passed_to_base`` is (T,), and ``base_arguments`` is (int,).
     if is_model(cls):
-        variables = cls.__pydantic_generic_metadata__["parameters"]
-        arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
-        passed = getattr(graph.generic_origin(base), "__parameters__", ())
+        own_variables = cls.__pydantic_generic_metadata__["parameters"]
+        base_arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
+        passed_to_base = getattr(graph.generic_origin(base), "__parameters__", ())
     else:
-        variables = getattr(cls, "__parameters__", ())
-        arguments = typing.get_args(base)
-        passed = dict(_type_arguments(cls, {})).get(typing.get_origin(base), {}).values()
-    bound = dict(_bindings(passed, arguments))
-    if not (variables and bound):
+        own_variables = getattr(cls, "__parameters__", ())
+        base_arguments = typing.get_args(base)
+        arguments_by_base = dict(_type_arguments(cls, {}))
+        passed_to_base = arguments_by_base.get(typing.get_origin(base), {}).values()
+
+    type_by_variable = dict(_bindings(passed_to_base, base_arguments))
+    if not (own_variables and type_by_variable):
         return cls
-    return cls[tuple(bound.get(variable, variable) for variable in variables)]
+    return cls[tuple(type_by_variable.get(variable, variable) for variable in own_variables)]
 
 
 def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
@@ -155,6 +162,9 @@ def with_field_info(annotation: Any, field: Any) -> Any:
     if field.discriminator is not None:
         notes.append(sys.modules["pydantic"].Field(discriminator=field.discriminator))
     return Annotated[annotation, *notes] if notes else annotation
+
+
+# -- the first pass: nodes ---------------------------------------------------------------------------------------------
 
 
 class _Resolver:
@@ -202,7 +212,7 @@ class _Resolver:
             members = [self._resolve(arg, names) for arg in args if arg is not msgspec.UnsetType]
             return members[0] if len(members) == 1 else Alternatives(annotation, members)
         if origin is typing.Literal:
-            return _scalar(Scalar(annotation, object, args))
+            return _enum_or_literal(Scalar(annotation, object, args))
         if not isinstance(origin, type):
             return Delegated(annotation, Opaque(annotation, origin))
         return self._resolve_class(annotation, origin, names)
@@ -211,7 +221,7 @@ class _Resolver:
         if cls in _SCALARS or issubclass(cls, PurePath):
             return Scalar(annotation, cls)
         if issubclass(cls, enum.Enum):
-            return _scalar(Scalar(annotation, cls))
+            return _enum_or_literal(Scalar(annotation, cls))
         if is_array_type(cls):
             return Array(annotation, scalar_type_of(annotation))
         if flavor := _flavor_of(cls):
@@ -282,8 +292,8 @@ class _Resolver:
         # pydantic ignores msgspec's ``Meta`` and the ``Timezone`` of annotated-types, so zmesh checks those itself.
         own = [note for note in (*metadata, *pieces) if type(note).__name__ in ("Meta", "Timezone")]
         constraints = [constraint for note in own for constraint in constraints_of(note)]
-        notes = _notes(metadata)
-        return Constrained(annotation, kind, constraints, notes) if constraints or notes else kind
+        keywords = _schema_keywords(metadata)
+        return Constrained(annotation, kind, constraints, keywords) if constraints or keywords else kind
 
     def _resolve_record(self, annotation: Any, cls: type, flavor: Flavor) -> Type:
         key = _cache_key(annotation)
@@ -360,21 +370,30 @@ class _Resolver:
             hints = typing.get_type_hints(cls, localns=local_names, include_extras=True)
         for attribute in getattr(cls, "__attrs_attrs__", ()):
             hints.setdefault(attribute.name, attribute.type or Any)
-
-        # This maps the class and each of its bases to the values of their type variables.
-        arguments = dict(_type_arguments(record.annotation, {}))
-        if not any(arguments.values()):
-            return hints
-        if record.flavor is Flavor.TYPED_DICT and any(arguments[base] for base in arguments if base is not cls):
-            # msgspec confuses the type variables of a TypedDict with those of its bases.
-            record.traits.add(graph.NOT_FOR_MSGSPEC)
-        bases = list(reversed(arguments)) if record.flavor is not Flavor.TYPED_DICT else list(arguments)
-        # Each field takes its type arguments from the class that declares it.
-        owners = {name: base for base in bases for name in getattr(base, "__annotations__", ())}
-        return {name: _substituted(hint, arguments[owners.get(name, cls)]) for name, hint in hints.items()}
+        return _with_type_arguments(record, hints)
 
 
-def _scalar(scalar: Scalar) -> Type:
+def _with_type_arguments(record: Record, hints: dict[str, Any]) -> dict[str, Any]:
+    """Replace the type variables in a generic class's hints. In ``Box[int]``, ``item: T`` becomes ``item: int``."""
+    cls = record.cls
+    # This maps the class, and then each of its bases, to the values of their type variables.
+    arguments = dict(_type_arguments(record.annotation, {}))
+    if not any(arguments.values()):
+        return hints
+
+    is_typed_dict = record.flavor is Flavor.TYPED_DICT
+    if is_typed_dict and any(arguments[base] for base in arguments if base is not cls):
+        # msgspec confuses the type variables of a TypedDict with those of its bases.
+        record.traits.add(graph.NOT_FOR_MSGSPEC)
+
+    # Each field takes its type arguments from the class that declares it. Normally, the most derived class wins. But a
+    # TypedDict repeats all inherited fields in its own annotations, so there the farthest base wins.
+    winner_last = list(arguments) if is_typed_dict else list(reversed(arguments))
+    declared_by = {name: base for base in winner_last for name in getattr(base, "__annotations__", ())}
+    return {name: _substituted(hint, arguments[declared_by.get(name, cls)]) for name, hint in hints.items()}
+
+
+def _enum_or_literal(scalar: Scalar) -> Type:
     """Choose the decoder for an enum or a ``Literal``. msgspec is used only if it supports all the allowed values."""
     if any(isinstance(choice, enum.Enum) for choice in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
@@ -390,9 +409,15 @@ def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
     """
 
     def enters(node: Type) -> bool:
+        # The node of a class or an alias is shared with its other uses, which must not be affected.
+        if isinstance(node, Record | Named):
+            return False
+        if not is_strict:
+            return True
+        # A part stays lax if a validator may convert it, or if it has ``strict=False``.
         notes = flattened(getattr(node.annotation, "__metadata__", ()))
-        is_exempt = graph.VALIDATORS in node.traits or any(getattr(note, "strict", None) is False for note in notes)
-        return not isinstance(node, Record | Named) and not (is_strict and is_exempt)
+        stays_lax = graph.VALIDATORS in node.traits or any(getattr(note, "strict", None) is False for note in notes)
+        return not stays_lax
 
     for node in all_types(kind, enters):
         if isinstance(node, Scalar) and node.cls in (bool, int, float, str):
@@ -513,16 +538,20 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     return hint[tuple(arguments.get(variable, variable) for variable in variables)]
 
 
-def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
+def _schema_keywords(metadata: tuple[Any, ...]) -> dict[str, Any]:
     """Return the descriptive JSON Schema keywords in ``metadata``, such as ``title`` and ``description``."""
-    notes: dict[str, Any] = {}
-    for item in metadata:
-        if isinstance(item, msgspec.Meta) or is_field_info(item):
-            notes |= {key: getattr(item, key) for key in ("title", "description", "examples") if getattr(item, key)}
-            notes |= getattr(item, "extra_json_schema", None) or {}
-    if texts := [item for item in metadata if isinstance(item, str)]:
-        notes["description"] = " ".join(texts)
-    return notes
+    keywords: dict[str, Any] = {}
+    for note in metadata:
+        if isinstance(note, msgspec.Meta) or is_field_info(note):
+            keywords |= {key: getattr(note, key) for key in ("title", "description", "examples") if getattr(note, key)}
+            keywords |= getattr(note, "extra_json_schema", None) or {}
+    texts = [note for note in metadata if isinstance(note, str)]
+    if texts:
+        keywords["description"] = " ".join(texts)
+    return keywords
+
+
+# -- the second pass: traits -------------------------------------------------------------------------------------------
 
 
 def _spread_traits(root: Type) -> None:
@@ -581,8 +610,12 @@ def _overlap(one: Type, other: Type) -> bool:
         return True
     # pydantic coerces values, so it can confuse even scalars of different JSON types. For example, it can read an
     # enum's value 1 as True.
-    is_converted = any(isinstance(core, Scalar) and core.cls not in (*ATOMS, object) for core in cores)
-    return is_converted and all(core.shapes - {"null", "array", "object"} for core in cores)
+    needs_conversion = any(isinstance(core, Scalar) and core.cls not in (*ATOMS, object) for core in cores)
+    both_accept_scalars = all(core.shapes - {"null", "array", "object"} for core in cores)
+    return needs_conversion and both_accept_scalars
+
+
+# -- the third pass: unsupported types ---------------------------------------------------------------------------------
 
 
 def _check_supported(kind: Type) -> None:
@@ -591,26 +624,31 @@ def _check_supported(kind: Type) -> None:
         _check_applicable(kind.constraints, kind.inner)
     if not isinstance(kind, Delegated):
         return
-    core = kind.core
-    if isinstance(core, Opaque):
-        with suppress(AttributeError, TypeError, RuntimeError):
-            # Accept the type only if pydantic can create a JSON Schema for it. Having a validator is not enough:
-            # pydantic also validates values that cannot be serialized, such as functions.
-            if kind.adapter.json_schema() is not None:
-                return
-    elif kind.adapter is not None:
-        return
-    elif kind.constraints is not None:
+    if isinstance(kind.core, Opaque):
+        # Having a validator is not enough: pydantic also validates values that cannot be serialized, such as functions.
+        if not _has_json_schema(kind):
+            raise _unsupported(kind)
+    elif kind.adapter is None:
+        # pydantic cannot validate the type, so zmesh must be able to check its constraints alone.
+        if kind.constraints is None:
+            raise _unsupported(kind)
         _check_applicable(kind.constraints, kind.inner)
-        return
 
-    # The type is not supported. Choose the most helpful message.
+
+def _has_json_schema(kind: Delegated) -> bool:
+    with suppress(AttributeError, TypeError, RuntimeError):
+        return kind.adapter.json_schema() is not None
+    return False
+
+
+def _unsupported(kind: Delegated) -> TypeError:
+    core = kind.core
     if typing.get_origin(kind.annotation) is Annotated and not isinstance(core, Opaque):
-        raise TypeError("the type's validators need pydantic, which does not support this type")
+        return TypeError("the type's validators need pydantic, which does not support this type")
     cls = typing.get_origin(core.annotation) or core.annotation
     if kind.is_model:
-        raise TypeError(f"the model `{name_of(cls)}` uses a type that is not defined")
-    raise TypeError(f"a `{name_of(cls)}` cannot be serialized: {SERIALIZABLE_TYPES}")
+        return TypeError(f"the model `{name_of(cls)}` uses a type that is not defined")
+    return TypeError(f"a `{name_of(cls)}` cannot be serialized: {SERIALIZABLE_TYPES}")
 
 
 def _check_applicable(constraints: list[Constraint], kind: Type) -> None:

@@ -108,8 +108,9 @@ def _undeclared_marks(declared: Any, data: dict[Any, Any]) -> list[str]:
 def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> Any:
     """Apply ``convert`` to each part of a value. Returns the value itself if nothing changes, and else plain data."""
     parts = []
-    # The changed parts are keyed by field name. Other parts get a serial number, which is never read.
-    changed = {}
+    has_changed = False
+    changed_fields = {}
+    # A model writes some fields in its own way, or not at all. Those are left alone.
     is_model = isinstance(kind, Record) and kind.flavor is Flavor.MODEL
     custom = custom_fields(value.__class__) if is_model else ()
     for step, part_type, part in kind.children(value):
@@ -121,13 +122,14 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
             raise error.inside(step) from None
         parts.append(converted)
         if converted is not part:
-            key = step if isinstance(step, str) else len(parts)
-            changed[key] = converted
+            has_changed = True
+            if isinstance(step, str):
+                changed_fields[step] = converted
 
-    if not changed:
+    if not has_changed:
         return value
     if isinstance(kind, Record):
-        return as_data(value, changed)
+        return as_data(value, changed_fields)
     if isinstance(kind, Dictionary):
         # The parts of a dict are its keys and its values, in turn.
         keys = map(_as_key, value, parts[::2])
@@ -203,8 +205,20 @@ def _add_class_name(value: Any, converted: Any) -> Any:
     return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
 
 
+# -- members of unions -------------------------------------------------------------------------------------------------
+
+
 def _prepare_union_value(union: Alternatives, value: Any) -> Any:
-    """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data."""
+    """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data.
+
+    These examples show the possible results:
+
+        the union               the value   is sent
+        Cat | None              Cat("Tom")  as it is, because only ``Cat`` takes a map
+        Cat | Dog               Dog("Rex")  with its class name, if a ``Cat`` could have the same fields
+        str | Path              "a"         as it is, because the receiver prefers not to convert
+        list[int] | set[int]    {1}         tagged, because it would arrive as a list
+    """
     member = member_of(union, value)
     if member is None:
         return _prepare_mismatched(union, value)
@@ -223,11 +237,9 @@ def _prepare_union_value(union: Alternatives, value: Any) -> Any:
         if not rivals:
             return converted
 
-        # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field. So
-        # the name is omitted if the class comes before its rivals, because the receiver then chooses it anyway.
-        first_contender = next(leaf for leaf in union.leaves if leaf.core is core or leaf.core in rivals)
+        # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field.
         name_would_harm = core.forbids_unknown or core.keeps_unknown
-        if name_would_harm and member is first_contender and all(map(_is_class, rivals)):
+        if name_would_harm and _wins_without_name(union, member, rivals):
             return converted
 
         # The name decides, unless a rival has the same one, as in ``Box[int] | Box[str]``.
@@ -239,6 +251,12 @@ def _prepare_union_value(union: Alternatives, value: Any) -> Any:
         # The receiver prefers a member that takes plain data as it is, so no name is needed.
         return converted
     return _tagged_if_needed(union, member, value, converted)
+
+
+def _wins_without_name(union: Alternatives, member: Type, rivals: list[Type]) -> bool:
+    """Whether a receiver chooses ``member`` for an unnamed map. In a tie, a dict wins, and then the first class."""
+    first = next(leaf for leaf in union.leaves if leaf.core is member.core or leaf.core in rivals)
+    return member is first and all(map(_is_class, rivals))
 
 
 def _is_class(kind: Type) -> bool:
@@ -263,7 +281,10 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
 
 
 def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
-    """Decode the value as the receiver will, and name its member if it would arrive as another one."""
+    """Decode the value as the receiver will, and name its member if it would arrive as another one.
+
+    The untagged form is tried first, and then the tagged one. Raises ``Mismatch`` if neither arrives correctly.
+    """
     arrived = None
     tagged = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
     for data in (converted, tagged):
@@ -278,6 +299,7 @@ def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: 
         if chosen is member or is_conversion or _has_same_classes(value, arrived):
             return data
 
+    # Even the tagged form has arrived as something else.
     change = f"as a `{type(arrived).__name__}`" if type(arrived) is not type(value) else "with other contents"
     raise Mismatch(
         "",
@@ -334,6 +356,7 @@ def with_likely_names(value: Any) -> Any:
     with suppress(Mismatch, *wire.UNWRITABLE):
         named = _with_names(value, names_all=False)
         if named is not value:
+            # Check that the value can still be encoded.
             wire.write_in_utc(named)
         return named
     return value

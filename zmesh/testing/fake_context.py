@@ -136,7 +136,7 @@ class _ScriptedJob(Invocation):
         return self._run(step)
 
     async def _run(self, step: Step) -> Any:
-        step.fix_arguments()
+        step.copy_changed_arguments()
         try:
             return await self._run_with_retries(step)
         finally:

@@ -82,7 +82,7 @@ def cost_of_a_step(argument):
         assert step.fingerprint is not None
         step.checksums(lambda _: False)
         step.remember_arguments()
-        step.fix_arguments()
+        step.copy_changed_arguments()
         step.checkpoint()
         assert watch_of(argument).finish(1000) == b""
 
@@ -127,7 +127,7 @@ def test_a_replay_restores_any_change_to_an_argument_of_ordinary_size(case):
 def test_an_argument_is_tracked_in_full_up_to_each_limit(excess):
     rows = [[] for _ in range(15_999 + excess)]
     for argument in rows + rows, [[0] * (149_999 + excess)], bytearray(32 * (150_000 + excess)):
-        assert TrackedArgument(argument).is_complete == (not excess)
+        assert TrackedArgument(argument).is_fully_tracked == (not excess)
 
 
 RESTORED = {

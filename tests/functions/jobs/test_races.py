@@ -15,7 +15,7 @@ from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed, serve
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
-from zmesh.functions.jobs.replay.arguments import fix_arguments
+from zmesh.functions.jobs.replay.arguments import decode_job_arguments
 from zmesh.functions.signatures import Signature
 from zmesh.state.protocol.kv_store import Delete, Put
 
@@ -547,5 +547,5 @@ async def test_a_job_of_format_6_keeps_its_defaults_where_format_5_cannot_decode
     assert (await rig.record()).format == 6
     stored = (await rig.data())["defaults"].value
     with pytest.raises(zmesh.InvalidArguments, match=r"needs zmesh 0\.6"):
-        fix_arguments(Signature(version(1)), b"\x80", stored)
+        decode_job_arguments(Signature(version(1)), b"\x80", stored)
     assert await rig.finish() == 1

@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
-from zmesh.functions.jobs.replay.arguments import fix_arguments
+from zmesh.functions.jobs.replay.arguments import decode_job_arguments
 from zmesh.functions.jobs.replay.errors import UnrecordedValue, record_error, restore_error
 from zmesh.functions.jobs.replay.history import Entry
 from zmesh.functions.jobs.replay.legacy import LegacyResults
@@ -284,12 +284,17 @@ def test_only_completed_arguments_are_stored_and_unset_fields_stay_unset():
     def first(patch: Patch, options: Options = SMALL, client: object = CLIENT) -> None: ...
     def second(patch: Patch, options: Options = LARGE, added: int = 7) -> None: ...
 
-    assert fix_arguments(Signature(plain), msgspec.msgpack.encode({"patch": {}, "number": 1}), None).completion is None
+    assert (
+        decode_job_arguments(
+            Signature(plain), msgspec.msgpack.encode({"patch": {}, "number": 1}), None
+        ).defaults_to_store
+        is None
+    )
     payload = b'{"patch": {"name": "a"}}'
-    values, stored, is_volatile = fix_arguments(Signature(first), payload, None)
+    values, stored, is_volatile = decode_job_arguments(Signature(first), payload, None)
     assert (values["client"], is_volatile) == (CLIENT, False)
-    assert fix_arguments(Signature(first), payload, stored).completion is None
-    values = fix_arguments(Signature(second), payload, stored).values
+    assert decode_job_arguments(Signature(first), payload, stored).defaults_to_store is None
+    values = decode_job_arguments(Signature(second), payload, stored).values
     assert (values["patch"].model_fields_set, values["options"], values["added"]) == ({"name"}, Options(1), 7)
 
 

@@ -4,4 +4,5 @@ A node carries out the requests of its clients with the same classes. ``zmesh.cl
 
 - ``calls``: ``LocalCalls``, the backend of ``Remote``.
 - ``job``: ``LocalJob``, the backend of ``Job``. The backend of ``Jobs`` is ``JobService``, in ``jobs/service.py``.
+- ``answers``: stores the answers to a job's questions.
 """

@@ -159,7 +159,8 @@ class LocalCalls:
         idle_s: float = self.options.get("idle_timeout_s", inf)
         if "timeout_s" not in self.options and "idle_timeout_s" not in self.options:
             configured_s = self._functions.node().config.request_timeout_s
-            total_s = inf if configured_s == REQUEST_TIMEOUT_S else configured_s
+            is_set_by_user = configured_s != REQUEST_TIMEOUT_S
+            total_s = configured_s if is_set_by_user else inf
         # For a call of ``map``, time spent in the queue does not count toward the timeout.
         if not RESTARTS_TIMEOUT.get():
             total_s -= elapsed_s
@@ -230,7 +231,7 @@ class LocalCalls:
         return {} if is_json(payload) else {"encoding": Encoding.PACKED}
 
     def _changes_actor(self) -> bool:
-        """Whether the function is a method of an actor that is not read-only."""
+        """Whether a call may change an actor's state: the function is an actor's method, without ``read_only``."""
         if self.callee.marks.actor:
             return not self.callee.marks.read_only
         # The caller may know only the function's name, so ask the registry. Without a worker, a key suggests an actor.
@@ -259,9 +260,10 @@ class LocalCalls:
         return self._read(answer.payload)
 
     def _attribute_to_outage(self, error: Exception) -> Exception:
-        """Attribute a timeout to the outage that has used up part of the call's time, so that a job retries the call.
+        """Blame an outage for the timeout of a repeated call, and return the error.
 
-        A call that changes an actor is marked only if it is idempotent.
+        If a job waits 9 s of a 10 s timeout for a worker, the call itself gets only 1 s. ``is_outage_timeout`` then
+        lets the job try again without counting a failure, unless that could change an actor twice.
         """
         was_timeout_shortened = "timeout_s" in self.options and not RESTARTS_TIMEOUT.get()
         if isinstance(error, RequestTimeout) and was_timeout_shortened:
@@ -270,7 +272,14 @@ class LocalCalls:
         return error
 
     async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
-        """Yield the decoded items of a generator function. This method retries only before the first item."""
+        """Yield the decoded items of a generator function.
+
+        The stream is opened again only if it fails before its first item. Each failure is handled in this order:
+
+        1. After a first attempt, ``_prepare_retry`` may allow a second one, as it does for a call.
+        2. If the function still has no worker, a job waits for one, and then starts over with a first attempt.
+        3. In any other case, the error is raised.
+        """
         if self._call_refusal:
             raise UsageError(self._call_refusal)
         to = self._to if agent_id is None else agent_id
@@ -288,6 +297,7 @@ class LocalCalls:
             try:
                 async with items:
                     if TURN.get() is not None and self._changes_actor():
+                        # One actor is calling another, so each wait for an item is checked for a deadlock.
                         next_item = partial(anext, items, None)
                         while (data := await self._wait_for_actor(payload, next_item)) is not None:
                             yield self._read(data)
@@ -297,7 +307,8 @@ class LocalCalls:
                 return
             except NetworkError as error:
                 release_locals(error)
-                may_retry = first_error is None and items.count == 0
+                is_first_attempt = first_error is None
+                may_retry = is_first_attempt and items.count == 0
                 retry_options = await self._prepare_retry(error, to, self._stream_options, began) if may_retry else None
                 if retry_options is not None:
                     first_error = error
@@ -338,7 +349,8 @@ class LocalCalls:
         - An idempotent call to an actor has lost its peer. The request has already tried other hosts, but all of them
           may have forwarded it to the same dead owner of the key.
         """
-        if not isinstance(to, Capability) or self._reference.agent is None:
+        has_left_mesh = self._reference.agent is None
+        if not isinstance(to, Capability) or has_left_mesh:
             return None
         clock = self._reference.clock
         timeout_s = self._timeout_s(options)
@@ -354,11 +366,14 @@ class LocalCalls:
         if not may_retry:
             return None
 
+        # The second attempt gets only the remaining time. A stream, and a call with an idle timeout, have no limit on
+        # their total time unless the user has set one.
         is_stream = options is self._stream_options
-        has_default_timeout = not is_stream and "idle_timeout_s" not in options
-        if "timeout_s" not in options and not has_default_timeout:
-            return dict(options)  # The call has no limit on its total time.
-        return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
+        is_unlimited_by_default = is_stream or "idle_timeout_s" in options
+        if is_unlimited_by_default and "timeout_s" not in options:
+            return dict(options)
+        remaining_s = timeout_s - (clock() - began)
+        return options | {"timeout_s": max(remaining_s, MIN_TIMEOUT_S)}
 
     async def call_in_map(self, payload: bytes) -> Any:
         RESTARTS_TIMEOUT.set(True)

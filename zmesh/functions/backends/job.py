@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from zmesh.base.model import check_timeout
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob, UsageError
+from zmesh.functions.backends.answers import answer_early, answer_question
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.dispatch.key_limiter import SLOW_KEY
@@ -241,7 +242,7 @@ class LocalJob:
         store = await self._store_of(self.function)
         checked_size(data, "the answer", is_json=is_json(data))
         if early:
-            await store.answer_early(self.id, data, _checked_question_id(question_id))
+            await answer_early(store, self.id, data, _checked_question_id(question_id))
             return
         has_class_names = CLASS_MARK in data and not is_json(data)
         if has_class_names:
@@ -249,7 +250,7 @@ class LocalJob:
             if not accepts_class_names(status.schema or {}):
                 # Remove the names, because a worker with an older version of zmesh would mistake them for fields.
                 data = write(read_untyped(data))
-        await store.answer(self.id, data, question_id)
+        await answer_question(store, self.id, data, question_id)
 
     async def cancel(self, *, children: bool) -> bool:
         store = await self._store_of(self.function)

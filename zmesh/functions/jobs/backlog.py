@@ -1,7 +1,12 @@
 """``JobBacklog``: limits the total size of one function's unfinished jobs, without a shared counter.
 
-Job sizes are rounded up to *size classes*: a job of class 10 counts as 2**10 bytes (see ``backlog_bytes``). A *grant*
-is a node's own allowance to spawn more jobs of one class, before it must check the free space again.
+Job sizes are rounded up to *size classes* (see ``backlog_bytes``):
+
+- The ordinary classes double in size. Class 10 counts as 2**10 bytes, and class 20 (``MAX_SIZE_CLASS``) as 1 MiB.
+- Each *oversize* class adds 1 MiB, so class 21 counts as 2 MiB. Earlier versions of zmesh do not know these classes, so
+  such a job is counted twice: in its own class, and in class 20.
+
+A *grant* is a node's own allowance to spawn more jobs of one class, before it must check the free space again.
 """
 
 from __future__ import annotations
@@ -16,6 +21,8 @@ from zmesh.state.budget import StoreUsage
 from zmesh.state.flow_control import ByteWindow
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
+ORDINARY_CLASSES: Final = range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + 1)
+OVERSIZE_CLASSES: Final = range(MAX_SIZE_CLASS + 1, MAX_SIZE_CLASS + MAX_EXTRA_MIB + 1)
 # One grant covers 1/16 of the free bytes.
 GRANT_DIVISOR: Final = 16
 # A job above this size renews its grant before its arguments are sent.
@@ -116,19 +123,23 @@ class JobBacklog:
         """Compute ``free_bytes``. Returns the jobs ever spawned, by size class, and the number of unfinished jobs."""
         versions = {counter.key: counter.version for counter in counters}
         spawned = {}
-        unfinished = 0
-        largest_class_count = 0
-        self.free_bytes = self.limit_bytes
-        for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + MAX_EXTRA_MIB + 1):
+        unfinished_by_class = {}
+        for size_class in (*ORDINARY_CLASSES, *OVERSIZE_CLASSES):
             spawned[size_class] = versions.get(self._keys.count("in", size_class), 0)
-            count = spawned[size_class] - versions.get(self._keys.count("out", size_class), 0)
-            if size_class <= MAX_SIZE_CLASS:
-                unfinished += count
-                largest_class_count = count
-                self.free_bytes -= count << size_class
-            else:
-                # These jobs are also counted in ``MAX_SIZE_CLASS``. That count is an upper bound, because an earlier
-                # version updates only that class when it cancels a job.
-                extra_bytes = backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS)
-                self.free_bytes -= min(count, largest_class_count) * extra_bytes
+            ended = versions.get(self._keys.count("out", size_class), 0)
+            unfinished_by_class[size_class] = spawned[size_class] - ended
+
+        unfinished = 0
+        used_bytes = 0
+        for size_class in ORDINARY_CLASSES:
+            unfinished += unfinished_by_class[size_class]
+            used_bytes += unfinished_by_class[size_class] * 2**size_class
+
+        # The first MiB of each oversize job is included above, so add only the rest.
+        for size_class in OVERSIZE_CLASSES:
+            # An oversize count can be too high, because an earlier version does not lower it when it cancels a job.
+            count = min(unfinished_by_class[size_class], unfinished_by_class[MAX_SIZE_CLASS])
+            used_bytes += count * (backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS))
+
+        self.free_bytes = self.limit_bytes - used_bytes
         return spawned, unfinished

@@ -50,7 +50,7 @@ from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.options import attempt_time_limit
 from zmesh.functions.jobs.output.batches import JOB_OUTPUT
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
-from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
+from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, decode_job_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
@@ -152,8 +152,10 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # ``_root`` will run the function's operations, and take over this hold on the job's concurrency slot.
+        # The scope of the function's own operations. It exists once the job has been loaded.
         self._root: Scope | None = None
+        # The job keeps its concurrency slot while any part of it can run. Count the function as the first such part.
+        # The root scope releases that count when the function only waits, or ends.
         self.slot.hold()
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
         # the job's own cleanup code leaves running.
@@ -311,7 +313,7 @@ class Execution(JobInvocation):
 
         self._caller, payload = caller_of(values[JOB_ARGUMENTS])
         try:
-            arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
+            arguments = decode_job_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
         limit = self._context.settings.key_limit
@@ -325,9 +327,11 @@ class Execution(JobInvocation):
             self.claim.update(is_unblocked=False)
 
         # Store the defaults that decoding has filled in, so that later attempts get the same arguments.
-        if arguments.completion is not None:
-            self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.completion))
+        if arguments.defaults_to_store is not None:
+            self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.defaults_to_store))
         if arguments.is_volatile:
+            # A default such as a random id must be stored before the function can use it. Workers with an older
+            # storage format would not restore it, so they must not resume this job.
             self.claim.require_format_5()
             await self._journal.flush_shielded()
         return arguments.values
@@ -374,6 +378,8 @@ class Execution(JobInvocation):
             self._output.queue_batches()
             if not self._journal.is_flushed:
                 await self._journal.flush_shielded()
+
+    # -- storing the outcome -------------------------------------------------------------------------------------------
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
         lifecycle = self._lifecycle
@@ -489,10 +495,13 @@ class Execution(JobInvocation):
             # Report the first exception of the group, because the group's own message does not say what failed.
             error = error.exceptions[0]
 
-        # Finish the history, and record the attempt with its error.
+        # Mark the point in the history from which a retry runs the failed operations again. No retry is allowed if it
+        # would repeat a step that has succeeded, but whose result could not be stored.
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
         writes = self._journal.take_batch()
+
+        # Record the attempt with its error, but without any credentials that the error may quote.
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
         error_type, text = describe_error(error)
         text = self._attempt.credentials.mask(text)[:MAX_TEXT_CHARS]
@@ -502,23 +511,50 @@ class Execution(JobInvocation):
         )
         writes += attempt_writes
 
-        # Some errors are not the job's fault, so they do not use up a retry. One is ``UnrecordedValue``: after
-        # ``Job.unblock``, the job has used a part of an exception that its history lacks, so the step must run again.
-        is_free_retry = isinstance(error, UnrecordedValue) or is_store_outage(error)
-        is_expected = isinstance(error, server.raises)
-        if isinstance(error, NetworkError) and error.is_outage_timeout and not is_expected:
-            # The job's call may be what crashes its workers, so their losses add up from one attempt to the next.
-            record = replace(record, crashes=self._journal.crashes_since_result + error.lost_workers)
-            is_free_retry = may_retry and record.crashes < self._context.max_crashes
-            missing = error.missing_function
-            if is_free_retry and missing and not self._store.catalog.can_call(missing):
-                record = replace(record, missing_function=missing)
-        if is_free_retry:
-            await self.claim.requeue(self._waiting_record(record, error), *writes)
-            return
+        waiting = self._record_for_free_retry(record, error, may_retry=may_retry)
+        if waiting is not None:
+            await self.claim.requeue(waiting, *writes)
+        else:
+            record = replace(record, error_type=error_type, error_text=text, details=None)
+            await self._retry_or_fail(record, writes, error, raised, may_retry=may_retry)
 
-        # The failure counts against the job. A final error, such as one that the function declares, is not retried.
-        record = replace(record, error_type=error_type, error_text=text, details=None, crashes=0)
+    def _record_for_free_retry(self, record: JobRecord, error: BaseException, *, may_retry: bool) -> JobRecord | None:
+        """Return the record that requeues the job without using up a retry, or None if the error is the job's fault.
+
+        Three kinds of errors are not its fault:
+
+        - A call has timed out during an outage, for example while the called function had no worker.
+        - The Raft store was unavailable.
+        - After ``Job.unblock``, the job has used a part of an exception that its history lacks (``UnrecordedValue``).
+        """
+        is_expected = isinstance(error, self._context.server.raises)
+        if isinstance(error, NetworkError) and error.is_outage_timeout and not is_expected:
+            # The call may be what crashes the called workers, so their losses add up from one attempt to the next.
+            record = replace(record, crashes=self._journal.crashes_since_result + error.lost_workers)
+            if not may_retry or record.crashes >= self._context.max_crashes:
+                return None
+            missing = error.missing_function
+            if missing and not self._store.catalog.can_call(missing):
+                record = replace(record, missing_function=missing)
+            return self._waiting_record(record, error)
+
+        if isinstance(error, UnrecordedValue) or is_store_outage(error):
+            return self._waiting_record(record, error)
+        return None
+
+    async def _retry_or_fail(
+        self,
+        record: JobRecord,
+        writes: Sequence[Operation],
+        error: BaseException,
+        raised: BaseException,
+        *,
+        may_retry: bool,
+    ) -> None:
+        """Count a failure against the job. ``raised`` is ``error`` itself, or the exception group that contains it."""
+        server = self._context.server
+        # Some errors are final, because a retry would not help, or because the function declares them in ``raises``.
+        # ``is_of_call`` means that the invalid arguments are not the job's own, but those of a call that it has made.
         has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
         is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
         if isinstance(error, server.raises) and not is_final:
@@ -558,6 +594,8 @@ class Execution(JobInvocation):
             self._store.retention.record_end(done, size)
             self._runtime.ended_jobs[record.state] += 1
         return done
+
+    # -- the time limit ------------------------------------------------------------------------------------------------
 
     def _time_out(self, limit_s: float) -> None:
         error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
@@ -603,6 +641,7 @@ class Execution(JobInvocation):
             # The grace period starts once the job has a concurrency slot.
             await self.slot.acquire()
             began = self._lifecycle.loop.time()
+            # Keep the slot until the function has been cancelled, and has had one loop iteration to begin its cleanup.
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
                     await self._lifecycle.cancel_delivered.wait()
@@ -713,8 +752,8 @@ class Execution(JobInvocation):
         return self._scope().take_key(name)
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        # A step in an ``except`` or ``finally`` block may undo earlier steps, so a job that runs one must not continue
-        # after the outage as if nothing had happened.
+        # A job that fails because of an outage is normally resumed (see ``_record_for_free_retry``). But a step that
+        # runs while such an error is being handled may undo earlier steps. So make that error an ordinary failure.
         for handled in causes_of(sys.exception()):
             if isinstance(handled, NetworkError):
                 handled.is_outage_timeout = False
@@ -732,20 +771,24 @@ class Execution(JobInvocation):
     ) -> tuple[str, bool]:
         """Spawn a child job as a recorded operation. Returns the child's id, and whether the child is new."""
         scope = self._scope()
-        # Without a given id, the id is derived from these bytes, so that every attempt finds the same child.
-        generated_from = b""
+        id_seed = b""
         if job_id is None:
+            # A replay recognizes the spawn like a step, by its function and arguments. If a deploy has changed their
+            # defaults, it falls back on the *spelling*, which has only the arguments that were passed.
             spelling = f"spawn {function} ".encode() + payload
             identity = b"spawn " + call.identity
             spawn = Call(identity, spelling=spelling, checksums=call.checksums(scope.objects.is_in_use))
-            generated_from = child_identity(function, payload)
-            job_id = scope.next_key(generated_from)
+            # The child's id is derived from the call, so that every attempt finds the same child.
+            id_seed = child_identity(function, payload)
+            job_id = scope.next_child_id(id_seed)
         else:
             spawn = Call(f"spawn id {function}/{job_id}".encode())
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            shared_id = scope.child_id(generated_from, operation) if generated_from else None
-            return store_job(shared_id or job_id, payload)
+            # A derived id counts the identical spawns so far. If several tasks make them, their order can differ in a
+            # replay, so the scope supplies an id that does not depend on the order.
+            order_free_id = scope.child_id(id_seed, operation) if id_seed else None
+            return store_job(order_free_id or job_id, payload)
 
         child: tuple[str, bool] = await scope.start(SpawnOperation(function, spawn, store, limit_s))
         return child

@@ -1,8 +1,16 @@
-"""``JobRetention``: deletes the oldest ended jobs of one function, to keep the store within its budget."""
+"""``JobRetention``: deletes the oldest ended jobs of one function, to keep the store within its budget.
+
+Each job that ends adds an ``EndedJob`` to a list in the Raft store, under the key "ended/TIME UID". These keys sort by
+time, so a job's age is tested by comparing its key with a *cutoff key*. Jobs are deleted for two reasons:
+
+- *Pruning* enforces one function's limits on the number, age and size of its finished jobs.
+- *Reclaiming* deletes jobs that are within those limits, because the whole store is nearly full.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 from collections.abc import Sequence
 from typing import Final
@@ -44,6 +52,14 @@ PRUNE_BYTES_DIVISOR: Final = 16
 BATCH: Final = MAX_TXN_OPERATIONS // 5
 # This entry marks a partly deleted job: its status is gone, but its data may remain.
 _ONLY_DATA_LEFT: Final = EndedJob(job_id="", size=0, has_data=True)
+
+
+class _ParentState(enum.Enum):
+    """Whether the job that has spawned a finished job may still need that child."""
+
+    MAY_RUN = enum.auto()
+    GONE = enum.auto()
+    UNKNOWN = enum.auto()  # The access policy forbids this node to check.
 
 
 class JobRetention:
@@ -92,23 +108,29 @@ class JobRetention:
         try:
             while self._is_due:
                 self._is_due = False
-                entries = await retry_until_available(self.entries)
-                limit_bytes = self._budget.function_limit_bytes
-                expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
-                is_within_count = len(entries) - len(expired) < MAX_RETAINED_JOBS
-                expired = await self._deletable(expired)
-
-                # If neither their number nor their age explains the deletion of some jobs, the size limit does.
-                oldest_key = self._cutoff_key(RETENTION_MS)
-                if is_within_count and any(job.job_id and entry.key >= oldest_key for entry, job in expired):
-                    setting = self._budget.function_limit_setting
-                    cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
-                    await retry_until_available(self._record_cause, cause)
-                await self._delete_in_batches(expired)
+                await self._prune_once()
         except NetworkError as error:
             # For example, the access policy may forbid this node to delete job data. A worker will prune the jobs
             # later.
             logger.debug("cannot remove finished jobs right now: %s", error)
+
+    async def _prune_once(self) -> None:
+        entries = await retry_until_available(self.entries)
+        limit_bytes = self._budget.function_limit_bytes
+        expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
+        deletable = await self._deletable(expired)
+
+        # Users expect the limits on number and age. If neither explains a deletion, tell them about the size limit.
+        kept_count = len(entries) - len(expired)
+        age_cutoff_key = self._cutoff_key(RETENTION_MS)
+        if kept_count < MAX_RETAINED_JOBS:
+            deletes_young_jobs = any(job.job_id and entry.key >= age_cutoff_key for entry, job in deletable)
+            if deletes_young_jobs:
+                setting = self._budget.function_limit_setting
+                cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
+                await retry_until_available(self._record_cause, cause)
+
+        await self._delete_in_batches(deletable)
 
     async def entries(self) -> list[KeyValue]:
         """Read the store's list of finished jobs, the oldest first."""
@@ -135,36 +157,43 @@ class JobRetention:
 
     def _cutoff_key(self, age_ms: int) -> str:
         """Return the key that splits the list of finished jobs: those with smaller keys are older than ``age_ms``."""
+        # Jobs must not expire early because the system clock was set forward, so the skipped time does not count.
         cutoff_ms = self._runtime.wall_ms() - age_ms - self._clock_steps.skipped_ms(age_ms)
         return f"{self._keys.ended}{cutoff_ms:015d}"
 
     async def _deletable(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
-        # For each parent, this says whether it may still run, or is None if the policy forbids checking. In that last
-        # case, the child is kept until it reaches the age limit. The key "" stands for jobs without a parent.
-        exists: dict[str, bool | None] = {"": False}
+        parents = await self._parent_states(parent_keys)
+        age_cutoff_key = self._cutoff_key(RETENTION_MS)
+
+        deletable = []
+        for entry, job in expired:
+            parent = parents[job.parent_key] if job.parent_key else _ParentState.GONE
+            is_too_old = entry.key < age_cutoff_key
+            if parent is _ParentState.GONE or (parent is _ParentState.UNKNOWN and is_too_old):
+                deletable.append((entry, job))
+        return deletable
+
+    async def _parent_states(self, parent_keys: Sequence[str]) -> dict[str, _ParentState]:
+        states: dict[str, _ParentState] = {}
         for batch in slices(parent_keys, MAX_TXN_OPERATIONS):
             # Usually all parents have finished, so check the whole batch at once before checking each parent.
-            if await self._any_exists(batch) is False:
-                exists.update(dict.fromkeys(batch, False))
+            if await self._check_parents(batch) is _ParentState.GONE:
+                states.update(dict.fromkeys(batch, _ParentState.GONE))
             else:
                 for key in batch:
-                    exists[key] = await self._any_exists([key])
-        oldest_key = self._cutoff_key(RETENTION_MS)
-        return [
-            (entry, job)
-            for entry, job in expired
-            if exists[job.parent_key] is False or (exists[job.parent_key] is None and entry.key < oldest_key)
-        ]
+                    states[key] = await self._check_parents([key])
+        return states
 
-    async def _any_exists(self, keys: Sequence[str]) -> bool | None:
-        """Check whether any key exists, without transferring values. Returns None if the policy denies a read."""
+    async def _check_parents(self, parent_keys: Sequence[str]) -> _ParentState:
+        """Return ``GONE`` if none of the keys exists. Conditions test that without transferring the keys' values."""
+        all_absent = Txn(tuple(map(absent, parent_keys)), ())
         try:
-            done = await retry_until_available(self._store.transact, Txn(tuple(map(absent, keys)), ()), STORE_TIMEOUT_S)
+            done = await retry_until_available(self._store.transact, all_absent, STORE_TIMEOUT_S)
         except Refused:
-            return None
-        return not done.succeeded
+            return _ParentState.UNKNOWN
+        return _ParentState.GONE if done.succeeded else _ParentState.MAY_RUN
 
     async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
         """Delete a batch of finished jobs.
@@ -178,16 +207,20 @@ class JobRetention:
         for entry, job in batch:
             _, _, uid = entry.key.rpartition(" ")
             writes.append(Delete(keys.timeline + uid))
-            if job.job_id:
+            has_status = job.job_id != ""
+            if has_status:
                 writes.append(Delete(keys.status + job.job_id))
                 writes.append(Delete(keys.result + job.job_id))
                 if job.is_done is False:
                     # A cancelled job may still be queued, waiting for a worker to run its cleanup. Dequeue it too.
                     writes.append(Delete(keys.open + job.job_id))
+
             if job.has_only_log and job.is_done:
+                # The job's only data has a known key, so this transaction can delete everything.
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
                 writes.append(Delete(entry.key))
             elif job.has_data:
+                # The data must be listed first, and is deleted below. Until then, the entry marks it as left over.
                 with_data.append((entry.key, keys.data_by_uid(uid)))
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
@@ -216,8 +249,10 @@ async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> No
     ended.sort(key=_by_end_time)
 
     usage = budget.usage
-    spare_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
-    excess_bytes = min(spare_bytes, usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes)
+    # Free enough to bring the store down to its target, but leave the finished jobs their minimum share.
+    above_target_bytes = usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes
+    deletable_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
+    excess_bytes = min(deletable_bytes, above_target_bytes)
     chosen: dict[JobRetention, list[KeyValue]] = {}
     for entry, retention in ended:
         if excess_bytes > 0:
@@ -237,7 +272,7 @@ def _job_of(entry: KeyValue) -> EndedJob:
     return decode_or_none(entry.value, EndedJob) or _ONLY_DATA_LEFT
 
 
-def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
+def expired_jobs(entries: Sequence[KeyValue], age_cutoff_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
     """Return the finished jobs that exceed a retention limit or are partly deleted, the oldest first."""
     done: list[tuple[KeyValue, EndedJob]] = []
     others: list[tuple[KeyValue, EndedJob]] = []
@@ -257,7 +292,7 @@ def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int)
         for newer_jobs, (entry, job) in enumerate(jobs):
             free_bytes -= job.size
             is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and free_bytes < 0)
-            is_too_old = entry.key < oldest_key
+            is_too_old = entry.key < age_cutoff_key
             is_partly_deleted = not job.job_id
             if is_over_limit or is_too_old or is_partly_deleted:
                 expired.append((entry, job))

@@ -273,7 +273,7 @@ def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | 
     if job_id is not None:
         return checked_id(job_id)
     current = current_scope()
-    return None if current is None else current.scope.next_key(child_identity(function, arguments))
+    return None if current is None else current.scope.next_child_id(child_identity(function, arguments))
 
 
 def _check_is_map(function: str, arguments: bytes) -> None:

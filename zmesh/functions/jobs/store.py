@@ -4,6 +4,10 @@ Nearly every change has the same form: read the job's record, and write the new 
 otherwise)``. The conditions say that the record is unchanged. If they fail, the reads in ``otherwise`` show why, and
 the method raises or tries again. ``item_at`` and ``page_at`` pick the result of one read by its position in the
 transaction. ``records.py`` describes the keys.
+
+The store numbers its transactions with *revisions*, and each key remembers the revision that last wrote it. A job's
+*obstacle* is the message in its status that says why it cannot continue. The *backlog* is the total size of a
+function's unfinished jobs, which is limited.
 """
 
 from __future__ import annotations
@@ -28,8 +32,6 @@ from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import (
     BacklogFull,
-    InvalidArguments,
-    MessageTooLarge,
     MinorityPartition,
     NetworkError,
     NotJoined,
@@ -59,7 +61,6 @@ from zmesh.functions.jobs.records import (
     JobKeys,
     JobRecord,
     StepRecord,
-    absent,
     backlog_bytes,
     children_in,
     decode_or_none,
@@ -90,20 +91,17 @@ from zmesh.state.budget import UsageWarning
 from zmesh.state.large_values import ChunkWriter
 from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import (
-    KIB,
     Compare,
-    CompareTarget,
     Delete,
     Get,
     KeyValue,
     Operation,
     Put,
     Range,
-    Relation,
     Txn,
     TxnDone,
 )
-from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
 
 # While a caller waits for a job, the node checks at this interval whether there is a worker.
@@ -111,8 +109,6 @@ WORKER_CHECK_INTERVAL_S: Final = 2.0
 # A new worker has this long to register in the Raft store before it counts as missing. Registering can be slow, because
 # the worker may have to create the store first.
 REGISTRATION_S: Final = 10.0
-# ``JobStore.answer`` stores the answer to a job's question, and then waits this long for the worker to validate it.
-VALIDATION_TIMEOUT_S: Final = 2.0
 # This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
 TRACEBACK_TIMEOUT_S: Final = 2.0
 # A worker writes to the store that it is shutting down. This is the timeout for that write.
@@ -121,16 +117,14 @@ DEPARTURE_TIMEOUT_S: Final = 1.0
 SHORT_JOB_S: Final = 0.05
 # ``explain_wait`` ignores a shorter wait, because showing and clearing its reason costs two writes.
 SHORT_WAIT_S: Final = 0.5
-# A caller can send input to a job before the job asks for it. These constants limit the number of such early answers
-# per job, and the size of each. The queue's size limit does not cover early answers.
-MAX_EARLY_ANSWERS: Final = 100
-MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 NEEDS_LATER_WORKER: Final = (
     "no worker can replay the job's history, because all run an earlier version of zmesh: start one with this version"
 )
 EARLIER_ATTEMPT: Final = "the job is waiting for its earlier attempt to end: restart that worker if it hangs"
 # A job that does not exist yet has this status revision.
 _NO_STATUS: Final = 0
+# ``JobBacklog.has_room`` tests ``counter < operand``. Without a grant, it has this operand, and so always fails.
+_NO_GRANT: Final = 0
 # A W3C traceparent header, "00-TRACE_ID-SPAN_ID-FLAGS", has the trace id at this place.
 _TRACE_ID: Final = slice(3, 35)
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
@@ -231,7 +225,8 @@ class JobStore(ABC):
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False
-        # This is the revision of the last change that ``_watch_task`` has received, or infinity if there was none.
+        # The watch has yet to deliver every change after this revision. Until its first change arrives, its position is
+        # unknown, and the value is infinite so that nobody relies on it.
         self._watch_revision = inf
         # These are the id and the store revision of the last job that this node queued.
         self._last_spawn = "", 0
@@ -265,7 +260,7 @@ class JobStore(ABC):
             try:
                 with await self.strong.budget.admit(size, self.timeout_s) as refusal:
                     if not refusal:
-                        is_new = await self._admit(job_id, record, _NO_STATUS, (write,), parent)
+                        is_new = await self._enqueue(job_id, record, _NO_STATUS, (write,), parent)
                         return job_id, is_new
                 # The store is full, but that is no error if the job already exists.
                 if await self.value(self.keys.status + job_id) is None:
@@ -284,7 +279,7 @@ class JobStore(ABC):
         try:
             await self._check_budget(job_id)
             writes = self._put_arguments(record, arguments), write
-            return await self._admit(job_id, record, _NO_STATUS, writes, parent=None, guards=guards)
+            return await self._enqueue(job_id, record, _NO_STATUS, writes, parent=None, guards=guards)
         except GuardFailed:
             return False
 
@@ -325,16 +320,20 @@ class JobStore(ABC):
             if refusal:
                 raise BacklogFull(f"cannot queue job {job_id!r} of {self.function}: {refusal}")
 
-    async def _admit(
+    async def _enqueue(
         self,
         job_id: str,
         record: JobRecord,
-        revision: int,
+        status_revision: int,
         other_writes: Sequence[Operation],
         parent: Parent | None,
         guards: Sequence[Compare] = (),
     ) -> bool:
-        """Queue a job. Returns False if the job's status has changed since ``revision``.
+        """Queue a new or retried job. Returns False if its status key no longer has ``status_revision``.
+
+        The transaction needs a *grant*: this node's allowance to add jobs to the backlog (see ``JobBacklog``). If the
+        grant is missing or used up, the transaction reads the backlog's counters instead of writing the job. The node
+        then computes a new grant, and tries again. So most spawns take one round trip, and some take two.
 
         ``guards`` are extra conditions for the transaction, each created with ``unchanged()``. Raises ``GuardFailed``
         if a guard fails, and ``BacklogFull`` if there is no room for the job.
@@ -350,26 +349,28 @@ class JobStore(ABC):
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
 
-        conditions = [unchanged(status_key, revision), *guards]
+        conditions = [unchanged(status_key, status_revision), *guards]
+        # If a condition fails, these reads show which one. Their results have the following positions in the reply.
+        status_at = 0
+        counters_at = 1
+        first_guard_at = 2
         reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in guards)]
         writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
         size = backlog_bytes(record.backlog_class)
-        # The first try of a large job fails on purpose, to check for room before the arguments are uploaded.
+
+        # A large job always gets a new grant first, so that its arguments are not uploaded only to be refused.
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # ``has_room`` is a transaction condition. It fails when this node must read the queue's size again (see
-                # ``JobBacklog``).
-                #
-                # Build the condition before awaiting the quota check, so that both rely on the same queue size. A
-                # condition that was built later could admit a job whose quota check is out of date.
+                # The condition ``has_room`` tests the grant. Build it before awaiting the quota check, so that both
+                # rely on the same queue size. A later grant could admit a job whose quota check is out of date.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
-                    has_room = replace(has_room, operand=0)
+                    has_room = replace(has_room, operand=_NO_GRANT)
                     needs_new_grant = False
                 # Check the quota on each try, because concurrent spawns of the same owner may have used it up.
                 if record.owner:
-                    new_id = job_id if revision == _NO_STATUS else None
+                    new_id = job_id if status_revision == _NO_STATUS else None
                     await self._check_quota(record.owner, new_id)
 
                 otherwise = tuple(reads)
@@ -378,8 +379,9 @@ class JobStore(ABC):
                 # which runs on failure.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
-                # ``has_room`` tests ``counter < operand``. With an operand of 0 it must fail, so omit the writes.
-                txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
+                can_succeed = has_room.operand != _NO_GRANT
+                writes_to_send = tuple(writes) if can_succeed else ()
+                txn = Txn((*conditions, has_room), writes_to_send, otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
                     self.record_revision(done.revision)
@@ -387,12 +389,12 @@ class JobStore(ABC):
                     return True
 
                 # Find out from ``reads`` which condition has failed. If it was only ``has_room``, try again.
-                if _revision_at(done, 0) != revision:
+                if _revision_at(done, status_at) != status_revision:
                     return False
-                for index, guard in enumerate(guards, start=2):
+                for index, guard in enumerate(guards, start=first_guard_at):
                     if guard != unchanged(guard.key, _revision_at(done, index)):
                         raise GuardFailed
-                counters = page_at(done, 1).items
+                counters = page_at(done, counters_at).items
                 self._update_backlog(counters)
                 self.backlog.grant(record.backlog_class, counters)
 
@@ -441,14 +443,22 @@ class JobStore(ABC):
         cause = await self.value(self.keys.pruned) if status is None else None
         if cause:
             raise UnknownJob(f"{self.function} has no job {job_id!r}: {cause.decode(errors='replace')}")
-        return self._decode(job_id, status)
+        return self.decode(job_id, status)
 
-    def _decode(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
+    def decode(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
+        """Return the record in a job's status entry, together with that entry. Raises ``UnknownJob``."""
         record = None if status is None else read_record(status.value)
         if status is None or record is None:
             raise UnknownJob(f"{self.function} has no job {job_id!r}: {RETENTION_RULE}")
         self.record_revision(status.mod_revision)
         return record, status
+
+    # -- workers, and the status that users see ------------------------------------------------------------------------
+
+    @property
+    def has_workers(self) -> bool:
+        """Whether the last read has found a live worker."""
+        return bool(self._workers)
 
     async def count_workers(self) -> int:
         done = await self.strong.read((Range(self.keys.worker),), self.timeout_s)
@@ -479,7 +489,7 @@ class JobStore(ABC):
             self._wake_waiters()
 
     @property
-    def blocked_reason(self) -> str:
+    def no_worker_reason(self) -> str:
         """A message that explains that the function has no worker, or "" if a worker is running or starting."""
         if not self._lacks_workers:
             return ""
@@ -497,12 +507,20 @@ class JobStore(ABC):
             return record.obstacle
         if record.format > self.worker_format:
             return NEEDS_LATER_WORKER
+        if self._lacks_workers:
+            return self.no_worker_reason
+
+        # A worker's name is the name of its process, followed by a number.
         worker_process, _, _ = record.worker.rpartition(" ")
         if record.worker and self._processes.has_ended(worker_process):
             waiting = f"the job has lost its worker on {record.node}, and is waiting for another with a free slot"
-            return self.blocked_reason or self.stall_reason or record.obstacle or waiting
-        is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
-        return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
+            return self.stall_reason or record.obstacle or waiting
+
+        # Stalled workers matter only to a job that could start now.
+        is_due = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
+        if is_due and not record.obstacle:
+            return self.stall_reason
+        return record.obstacle
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
         fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
@@ -526,7 +544,7 @@ class JobStore(ABC):
         if state is None:
             return None
         last = None
-        # ``read`` also refreshes ``blocked_reason``, which is used below.
+        # ``read`` also refreshes ``no_worker_reason``, which is used below.
         with suppress(UnknownJob):
             last = self.status_of(*await self.read(state.last_job_id))
         now_ms = self.runtime.wall_ms()
@@ -536,7 +554,7 @@ class JobStore(ABC):
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
             _, handled_until_ms = state.spans[-1]
-            if self.blocked_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
+            if self.no_worker_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
                 # The function has had no scheduled run for a week and has no worker, so it was probably removed.
                 return None
 
@@ -552,12 +570,14 @@ class JobStore(ABC):
             last_job_id=state.last_job_id,
             last_state=None if last is None else last.state,
             skipped=state.skipped,
-            obstacle=self.blocked_reason or overlap,
+            obstacle=self.no_worker_reason or overlap,
         )
 
     async def value(self, key: str) -> bytes | None:
         entry = await self.strong.value(key, self.timeout_s)
         return None if entry is None else entry.value
+
+    # -- steps, attempts and children ----------------------------------------------------------------------------------
 
     async def steps(self, job_id: str) -> list[JobStep]:
         """Return a job's most recent steps, in the order in which they started."""
@@ -698,7 +718,7 @@ class JobStore(ABC):
                 if waiter.status is not None and waiter.status.mod_revision > revision:
                     revision = waiter.status.mod_revision
                     is_deleted = not waiter.status.version
-                    latest = self._decode(job_id, None if is_deleted else waiter.status)
+                    latest = self.decode(job_id, None if is_deleted else waiter.status)
                 if latest is not None:
                     yield latest
 
@@ -742,7 +762,9 @@ class JobStore(ABC):
 
     async def _watch_loop(self) -> None:
         """Watch the statuses of the function's jobs, until a periodic check finds that no caller is waiting."""
-        watch = asyncio.ensure_future(watch_forever(self.strong, self.keys.status, self._on_watch_start, self._apply))
+        watch = asyncio.ensure_future(
+            watch_forever(self.strong, self.keys.status, self._on_watch_start, self._on_status_changes)
+        )
         try:
             while True:
                 finished, _ = await asyncio.wait([watch], timeout=WORKER_CHECK_INTERVAL_S)
@@ -771,8 +793,8 @@ class JobStore(ABC):
         with suppress(NetworkError):  # The store reports its own outage.
             await self.count_workers()
         incidents = self.runtime.incidents
-        if self.blocked_reason and self._waiters:
-            incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.blocked_reason)
+        if self.no_worker_reason and self._waiters:
+            incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.no_worker_reason)
         else:
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
@@ -789,7 +811,7 @@ class JobStore(ABC):
                     waiter.must_read = True
                 waiter.wakeup.set()
 
-    def _apply(self, changes: Sequence[KeyValue]) -> None:
+    def _on_status_changes(self, changes: Sequence[KeyValue]) -> None:
         for status in changes:
             self._watch_revision = status.mod_revision
             for waiter in self._waiters.get(status.key, ()):
@@ -808,89 +830,6 @@ class JobStore(ABC):
 
     # -- changing ------------------------------------------------------------------------------------------------------
 
-    async def answer(self, job_id: str, data: bytes, question_id: str | None) -> None:
-        """Answer a job that is waiting for input. Then wait briefly for the job's worker to validate the answer."""
-        record, status = await self.read(job_id)
-        open_question_id = record.question_id
-        has_workers = bool(self._workers)
-        answer_key = f"{self.keys.data(record)}{JOB_ANSWER}{open_question_id}"
-        async with aclosing(ChunkWriter(self.strong, lambda _, reference: reference)) as writer:
-            while True:
-                if record.state is not JobState.ASKING or record.question_id != open_question_id:
-                    raise WrongJobState(
-                        f"job {job_id!r} is {record.state}, and is not waiting for an answer to this question"
-                    )
-                if question_id not in (None, open_question_id):
-                    raise WrongJobState(
-                        f"job {job_id!r} is now waiting for an answer to another question: {record.question!r:.200}"
-                    )
-                conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
-                writes = Put(answer_key, data), Put(self.keys.answered, job_id.encode())
-                otherwise = Get(status.key), Get(answer_key)
-                done = await writer.transact(Txn(conditions, writes, otherwise), self.timeout_s)
-                if done.succeeded:
-                    break
-                if item_at(done, 1) is not None:
-                    raise WrongJobState(f"the question of job {job_id!r} has already been answered")
-                record, status = self._decode(job_id, item_at(done, 0))
-
-        # The worker accepts the answer by removing the question, or rejects it with a ``complaint``.
-        timeout_s = self.runtime.with_min_wait(VALIDATION_TIMEOUT_S) if has_workers else 0.0
-        with suppress(TimeoutError, UnknownJob):
-            async with asyncio.timeout(timeout_s), aclosing(self.changes(job_id)) as changes:
-                async for record, status in changes:
-                    if record.question_id != open_question_id:
-                        return
-                    is_newer = status.mod_revision > done.revision
-                    if record.complaint and is_newer and await self._is_rejected(job_id, answer_key):
-                        raise InvalidArguments(
-                            f"the answer is invalid, so the job is still waiting for input: {record.complaint}"
-                        )
-
-    async def answer_early(self, job_id: str, data: bytes, question_id: str) -> None:
-        """Answer a job's question, even if the job has not asked it yet."""
-        while True:
-            record, status = await self.read(job_id)
-            if record.has_ended or record.question_id == question_id:
-                return await self.answer(job_id, data, question_id)
-            if len(data) > MAX_EARLY_ANSWER_BYTES:
-                raise MessageTooLarge(
-                    f"the answer has {len(data):,} bytes, but an early answer can have at most "
-                    f"{MAX_EARLY_ANSWER_BYTES:,}: send it when job {job_id!r} asks"
-                )
-            # Each early answer rewrites this key, so the key's version in the store is the number of early answers.
-            counter_key = self.keys.data(record) + JOB_ANSWER
-            answer_key = counter_key + question_id
-            conditions = (
-                unchanged(status.key, status.mod_revision),
-                absent(answer_key),
-                Compare(counter_key, CompareTarget.VERSION, Relation.LESS, MAX_EARLY_ANSWERS),
-            )
-            writes = Put(answer_key, data), Put(counter_key, b""), Put(self.keys.answered, job_id.encode())
-            otherwise = Get(answer_key), Get(counter_key)
-            done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
-            if done.succeeded:
-                return None
-            if item_at(done, 0) is not None:
-                raise WrongJobState(f"the question {question_id!r} of job {job_id!r} has already been answered")
-            counter = item_at(done, 1)
-            if counter is not None and counter.version >= MAX_EARLY_ANSWERS:
-                raise WrongJobState(
-                    f"job {job_id!r} has already received {MAX_EARLY_ANSWERS} early answers: send this one when it asks"
-                )
-
-    async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """Whether the job's worker has rejected the answer that a caller stored at ``answer_key``.
-
-        The answer was rejected if the key has been deleted but the job is still asking the same question.
-        """
-        reads = Get(self.keys.status + job_id), Get(answer_key)
-        done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
-        record, _ = self._decode(job_id, item_at(done, 0))
-        is_deleted = item_at(done, 1) is None
-        is_still_asking = bool(record.question_id) and answer_key.endswith(record.question_id)
-        return is_deleted and is_still_asking
-
     async def cancel(
         self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
     ) -> bool:
@@ -904,7 +843,7 @@ class JobStore(ABC):
         open_key = self.keys.open + job_id
         while True:
             done = await self.strong.read((Get(self.keys.status + job_id), Get(open_key)), self.timeout_s)
-            record, _ = self._decode(job_id, item_at(done, 0))
+            record, _ = self.decode(job_id, item_at(done, 0))
             entry = item_at(done, 1)
             if record.has_ended or (only_if is not None and not only_if(record)):
                 return False
@@ -922,6 +861,7 @@ class JobStore(ABC):
                 is_cancelled_with_parent=with_parent,
                 cancelled_ms=self.runtime.wall_ms() if record.worker else record.cancelled_ms,
             )
+            # Callers see the job as cancelled at once. A second record stays in the queue while it may clean up.
             cleanup = replace(ended, worker=record.worker) if _may_clean_up(record) else None
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
             done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
@@ -964,7 +904,7 @@ class JobStore(ABC):
             missing_function="",
             wakes_ms=0 if record.starts else record.start_ms,
         )
-        return await self._admit(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)
+        return await self._enqueue(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)
 
     async def unblock(self, job_id: str) -> None:
         """Let a blocked job continue, although its code no longer matches its history. Raises ``WrongJobState``."""

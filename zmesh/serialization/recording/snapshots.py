@@ -4,9 +4,16 @@ For example, a tuple in a value of type ``Any`` would normally be decoded as a l
 another value than its first run did. A snapshot stores ``(1, 2)`` as the *form* ``["tuple", 1, 2]``.
 
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
-name of its form. Restoring one imports no class: it builds the annotation's classes and their subclasses, enums and
-named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md). For an exception,
-a type variable and the result of ``as_step``, it also builds the loaded classes with fields that no annotation names.
+name of its form. docs/spec/15-jobs.md lists the forms.
+
+Restoring a snapshot never imports a class. It can build the standard types in this module, enums and named tuples that
+are already loaded, and the *declared* classes (those that the annotation names) with their subclasses. What happens to
+an instance of any other class with fields depends on the mode:
+
+    mode           used for                              the instance is recorded
+    default        the result of an ordinary step        as a dict, with a warning
+    keeps_classes  ``as_step``, and type variables       with its class if a replay can find that, or else as a dict
+    is_exact       exceptions, and changed arguments     with its class, or is refused
 """
 
 from __future__ import annotations
@@ -100,8 +107,11 @@ class Snapshots:
         except (msgspec.DecodeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
             raise Mismatch("", f"the recorded value cannot be restored: {error}") from None
 
-    def _for_fields_of(self, cls: type) -> Snapshots:
-        """Return the ``Snapshots`` for the fields of ``cls``. A subclass's fields may name further classes."""
+    def _extended_for_class(self, cls: type) -> Snapshots:
+        """Return a ``Snapshots`` in which the annotations of ``cls`` count as declared too.
+
+        For example, if only ``Animal`` is declared, its subclass ``Dog`` may add a field of the class ``Collar``.
+        """
         if cls in self._classes:
             return self
         if cls not in self._by_subclass:
@@ -120,13 +130,13 @@ class Snapshots:
         origin: Any = generic_origin(cls)
         hint = getattr(origin.model_fields.get(name), "annotation", None)
         type_variables = (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
-        return self._keeping_classes if type_variables else self
+        return self._variant_that_keeps_classes if type_variables else self
 
     @cached_property
-    def _keeping_classes(self) -> Snapshots:
+    def _variant_that_keeps_classes(self) -> Snapshots:
         return Snapshots(*self._kinds, keeps_classes=True)
 
-    def _keeps_undeclared(self, cls: Any) -> bool:
+    def _may_record_undeclared_class(self, cls: Any) -> bool:
         """Whether an instance is recorded with its class, although no annotation names that class."""
         if not (self._keeps_classes and _has_fields(cls)):
             return False
@@ -135,7 +145,7 @@ class Snapshots:
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def _form(self, value: Any) -> Any:
-        """Convert a value to its form. ``_value`` is the inverse. Less common types are left to ``_other_form``."""
+        """Convert a value to its form, beginning with the common built-in types. ``_value`` is the inverse."""
         cls = type(value)
         name = cls.__name__
         if cls is int and not -(2**63) <= value < 2**64:
@@ -159,9 +169,10 @@ class Snapshots:
             return [name, value.isoformat()]
         if cls is datetime.timedelta:
             return [name, value.days, value.seconds, value.microseconds]
-        return self._other_form(value)
+        return self._uncommon_form(value)
 
-    def _other_form(self, value: Any) -> Any:
+    def _uncommon_form(self, value: Any) -> Any:
+        """Return the form of an array, a special collection, or an instance of a user's or library's class."""
         cls = type(value)
         numpy = sys.modules.get("numpy")
         if numpy and isinstance(value, numpy.ndarray | numpy.generic):
@@ -173,7 +184,7 @@ class Snapshots:
         if cls is collections.defaultdict and value.default_factory in _FACTORIES.values():
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
-        if isinstance(value, self._classes) or self._keeps_undeclared(cls):
+        if isinstance(value, self._classes) or self._may_record_undeclared_class(cls):
             fields = value._asdict() if is_named_tuple else fields_of(value)
             return self._instance_form(value, fields or {})
         if isinstance(value, enum.Enum) and self._can_find(cls):
@@ -197,7 +208,7 @@ class Snapshots:
             notes += [_BASE + name for name in classes.lineage(cls)]
 
         declared = next((record for base in cls.__mro__ for record in self._records if record.cls is base), None)
-        inner = self._for_fields_of(cls)
+        inner = self._extended_for_class(cls)
         forms = {}
         for name, part in fields.items():
             try:
@@ -232,7 +243,7 @@ class Snapshots:
         return [self._form(part) for pair in mapping.items() for part in pair]
 
     def _can_find(self, cls: type) -> bool:
-        found = self._find(cls.__module__, cls.__qualname__)
+        found = self._find_class(cls.__module__, cls.__qualname__)
         return found is not None and generic_origin(found) is generic_origin(cls)
 
     def _reference(self, cls: type) -> tuple[str, str]:
@@ -245,29 +256,34 @@ class Snapshots:
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
-    def _find(self, module: str, qualified_name: str) -> Any:
+    def _find_class(self, module: str, qualified_name: str) -> Any:
         """Find a recorded class among the loaded ones, or return None.
 
         A class of the annotation, or a subclass of one, is found even if it has moved to another module.
         """
         if (module, qualified_name) in self._declared:
             return self._declared[module, qualified_name]
-        # The newest class comes first, because ``slots=True`` leaves an earlier one of the same name behind.
-        known = [*(cls for base in self._classes for cls in reversed(classes.family(base))), *self._enums]
-        found: Any = sys.modules.get(module)
+
+        # The candidates are the declared classes and subclasses with this name, in any module. The newest comes first,
+        # because ``dataclass(slots=True)`` leaves an earlier class of the same name behind.
+        subclasses = [cls for base in self._classes for cls in reversed(classes.family(base))]
+        namesakes = [cls for cls in (*subclasses, *self._enums) if cls.__qualname__ == qualified_name]
+
+        # The class at the recorded place wins if it is a candidate, or if there are no candidates.
+        at_recorded_place: Any = sys.modules.get(module)
         for name in qualified_name.split("."):
-            found = getattr(found, "__dict__", {}).get(name)
-        namesakes = [cls for cls in known if cls.__qualname__ == qualified_name]
-        if found in namesakes or (isinstance(found, type) and not namesakes):
-            return found
+            at_recorded_place = getattr(at_recorded_place, "__dict__", {}).get(name)
+        if at_recorded_place in namesakes or (isinstance(at_recorded_place, type) and not namesakes):
+            return at_recorded_place
+
         # pydantic creates a class such as ``Parsed[str]`` on first use, so a new worker may have only ``Parsed``.
         if not namesakes and "[" in qualified_name:
-            return self._find(module, qualified_name.partition("[")[0])
-        # Prefer a class from the recorded module.
+            return self._find_class(module, qualified_name.partition("[")[0])
+        # The class has moved, or is defined in a function. Prefer a candidate from the recorded module.
         return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
 
-    def _class(self, module: str, qualified_name: str, base: Any) -> Any:
-        cls = self._find(module, qualified_name)
+    def _require_class(self, module: str, qualified_name: str, base: Any) -> Any:
+        cls = self._find_class(module, qualified_name)
         if cls is None or not issubclass(cls, base):
             raise Mismatch("", f"the class {module}.{qualified_name} of the recorded value is not loaded")
         return cls
@@ -284,18 +300,18 @@ class Snapshots:
             return _TEXTS[name](*contents)
         if name in _RESTORERS:
             return _RESTORERS[name](*contents)
-        return self._other_value(form)
+        return self._uncommon_value(form)
 
-    def _other_value(self, form: list[Any]) -> Any:
+    def _uncommon_value(self, form: list[Any]) -> Any:
         match form:
             case ["deque", maxlen, *items]:
                 return collections.deque(map(self._value, items), maxlen)
             case ["defaultdict", factory, *pairs]:
                 return collections.defaultdict(_FACTORIES[factory], self._dict(pairs))
             case ["enum", module, qualified_name, value]:
-                return self._class(module, qualified_name, enum.Enum)(self._value(value))
+                return self._require_class(module, qualified_name, enum.Enum)(self._value(value))
             case ["namedtuple", module, qualified_name, *pairs]:
-                cls = self._class(module, qualified_name, tuple)
+                cls = self._require_class(module, qualified_name, tuple)
                 values = cls._field_defaults | self._dict(pairs)
                 return cls._make(values[field] for field in cls._fields)
             case ["instance", module, qualified_name, fields, notes]:
@@ -313,33 +329,35 @@ class Snapshots:
 
     def _instance_or_base(self, module: str, qualified_name: str, fields: dict[str, Any], notes: list[str]) -> Any:
         """An instance of the recorded class, or else of its nearest base class that can be built."""
-        given = [note for note in notes if not note.startswith(_BASE)]
+        explicitly_set = [note for note in notes if not note.startswith(_BASE)]
         bases = [note.removeprefix(_BASE).partition(":") for note in notes if note.startswith(_BASE)]
-        cls = self._find(module, qualified_name)
+        cls = self._find_class(module, qualified_name)
         try:
-            if not (self._keeps_classes and _has_fields(cls)):
-                cls = self._class(module, qualified_name, self._classes)
-            return self._instance(cls, fields, given)
+            may_be_undeclared = self._keeps_classes and _has_fields(cls)
+            if not may_be_undeclared:
+                cls = self._require_class(module, qualified_name, self._classes)
+            return self._instance(cls, fields, explicitly_set)
         except Mismatch as error:
             if self._is_exact:
                 raise
+            # A deploy may have removed the class, or added a required field. Try its bases, the nearest first.
             for base_module, _, base_name in bases:
-                base = self._find(base_module, base_name)
+                base = self._find_class(base_module, base_name)
                 if base is None or base is cls or not issubclass(base, self._classes):
                     continue
-                instance = self._instance(base, fields, given)
+                instance = self._instance(base, fields, explicitly_set)
                 dropped = [name for name in fields if not hasattr(instance, name)]
                 reason = None if cls is None else str(error)
                 warn_once(classes.describe_loss(f"{module}:{qualified_name}", base, dropped, reason))
                 return instance
             raise
 
-    def _instance(self, cls: Any, fields: dict[str, Any], given: list[str]) -> Any:
-        """Build an instance with exactly the recorded values. ``given`` names a model's explicitly set fields.
+    def _instance(self, cls: Any, fields: dict[str, Any], explicitly_set: list[str]) -> Any:
+        """Build an instance with exactly the recorded values. ``explicitly_set`` is a model's ``model_fields_set``.
 
         Validators and ``__post_init__`` have changed the values before they were recorded, and must not do so again.
         """
-        inner = self._for_fields_of(cls)
+        inner = self._extended_for_class(cls)
         record = next((node for node in inner._records if node.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
         names = {field.name for field in record.fields}
@@ -350,7 +368,7 @@ class Snapshots:
             for field in record.fields:
                 if field.is_required and field.name not in values:
                     raise Mismatch(field.name, MISSING)
-            instance = cls.model_construct(_fields_set=values.keys() & given, **values)
+            instance = cls.model_construct(_fields_set=values.keys() & explicitly_set, **values)
             # ``model_construct`` looks for aliases before names, and may mix up fields. So set them again by name.
             vars(instance).update({name: values[name] for name in values if name in names})
             return instance

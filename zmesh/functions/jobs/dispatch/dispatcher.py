@@ -5,6 +5,15 @@ worker sends a ``Demand`` that says how many jobs it can take (``receive``). Aft
 jobs with workers, and sends each affected worker a ``Supply`` with its *offers*. An offer stays open until the job
 changes in the store, the worker returns the offer, or the offer expires.
 
+A worker *claims* an offered job with a transaction in the store. These are the reasons why a job may not start yet:
+
+    the job is   when                                                 so it is offered
+    returned     a worker has not taken its offer                     again, before other jobs
+    deferred     an earlier attempt still runs on a worker's node     only to other workers
+    dropped      a worker may have claimed it, but does not run it    to that worker, if the claim is stored
+    declined     a worker's code cannot decode or replay it           only to other workers
+    skipped      no worker with a free slot may run it                once a suitable worker has a free slot
+
 In the store's entries, a ``version`` of 0 means that the key was deleted.
 """
 
@@ -155,29 +164,36 @@ class JobDispatcher:
                 continue
             self._queue.update_other(entry, is_initial=not self._revision)
             if entry.key == keys.answered:
-                # Somebody has answered a job's question. Tell the worker that runs the job.
-                job_id = entry.value.decode(errors="replace")
-                session = self._holder_of(job_id)
-                if session is not None:
-                    session.supply.answered.append(job_id)
-                    self._unsent[session] = None
+                self._forward_answer(job_id=entry.value.decode(errors="replace"))
             elif entry.key.startswith(keys.worker):
-                # A new worker may be able to run the jobs that the others have declined.
-                self._requeue(list(self._queue.declined))
-                session = self._sessions.get(entry.key.removeprefix(keys.worker))
-                if session is not None and not entry.version:
-                    self._end_session(session)
-                    end_of_session = Supply(session.demand.session, number=0)
-                    self._channel.send(self._store.function, self._name, session.worker, end_of_session)
+                self._apply_worker(entry.key.removeprefix(keys.worker), is_registered=entry.version > 0)
+
+    def _forward_answer(self, job_id: str) -> None:
+        """Tell the worker of a job that waits for input that somebody has stored an answer."""
+        session = self._session_running(job_id)
+        if session is not None:
+            session.supply.answered.append(job_id)
+            self._unsent[session] = None
+
+    def _apply_worker(self, worker: str, *, is_registered: bool) -> None:
+        # A new worker may be able to run the jobs that the others have declined.
+        self._requeue(list(self._queue.declined))
+
+        session = self._sessions.get(worker)
+        if session is not None and not is_registered:
+            self._end_session(session)
+            end_of_session = Supply(session.demand.session, number=0)
+            self._channel.send(self._store.function, self._name, session.worker, end_of_session)
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
+        """Apply a change to a job: end its offer, update the queue, and inform the worker that was running the job."""
         queue = self._queue
         known = queue.jobs.get(job_id)
         if known is not None and known.mod_revision >= entry.mod_revision:
             return
         if job_id in self._offers:
             self._end_offer(job_id)
-        session = self._holder_of(job_id)
+        session = self._session_running(job_id)
         was_declined = job_id in queue.declined
         record = queue.update_job(job_id, entry)
         if was_declined or job_id in queue.declined:
@@ -187,10 +203,11 @@ class JobDispatcher:
             session.supply.claims[job_id] = state
             # Notify the worker at once if its job was cancelled, or now belongs to another worker. Other changes can
             # wait, because the worker has nearly always made them itself.
-            if state.is_cancelled or queue.worker_by_job.get(job_id, session.worker) != session.worker:
+            current_worker = queue.worker_by_job.get(job_id, session.worker)
+            if state.is_cancelled or current_worker != session.worker:
                 self._unsent[session] = None
 
-    def _holder_of(self, job_id: str) -> _Session | None:
+    def _session_running(self, job_id: str) -> _Session | None:
         return self._sessions.get(self._queue.worker_by_job.get(job_id, ""))
 
     # -- the workers ---------------------------------------------------------------------------------------------------
@@ -203,17 +220,24 @@ class JobDispatcher:
             return
         if worker not in self._sessions:
             self._sessions[worker] = _Session(worker, demand.session)
+            # The new worker may be able to run the jobs that no other free worker could.
             self._requeue(list(self._ready.skipped))
 
         session = self._sessions[worker]
         before = session.demand
         session.demand = demand
+
+        # These lists decide which workers may get a job, so reconsider the affected jobs if either has changed.
         if (before.deferred, before.dropped) != (demand.deferred, demand.dropped):
             self._queue.dropped[worker] = demand.dropped
             self._requeue([*before.deferred, *before.dropped, *demand.dropped])
+
+        # Each returned job goes to the front of the queue, so the oldest is withdrawn last. Its offer may have expired
+        # already, and now belong to another worker.
         for job_id, concurrency_key in reversed(demand.returned.items()):
             if job_id in self._offers and self._offers[job_id].session is session:
                 self._withdraw(job_id, concurrency_key)
+
         self._set_limit(session, demand.limit)
         self._unsent[session] = None
         self._dispatch()
@@ -230,6 +254,7 @@ class JobDispatcher:
             self._withdraw(job_id)
 
     def _set_limit(self, session: _Session, limit: int) -> None:
+        """Set how many offers a worker accepts in its whole session, and so whether it is available for another."""
         session.limit = limit
         if limit > session.offered:
             self._available[session] = None
@@ -253,13 +278,18 @@ class JobDispatcher:
         supply.limit = session.limit
         supply.queued = queue.length
 
-        # The worker's watchdog needs to know whether any job could start if this worker were not busy.
+        # The worker's watchdog needs to know whether any job could start if this worker were not busy. Besides the
+        # ready jobs, that applies to jobs that were skipped because of this worker, and to jobs whose concurrency key
+        # is still used by one of its earlier attempts. In any case, the rate limit must have a permit for the start.
         has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
         holds_awaited_key = queue.key_limiter is not None and queue.key_limiter.delays_jobs(session.demand.deferred)
         has_waiting_jobs = bool(self._ready) or has_skipped or holds_awaited_key
         supply.has_ready_jobs = has_waiting_jobs and queue.has_permit
 
+        # The watchdogs share, through the store, how long healthy jobs have gone without progress.
         supply.interval = queue.other_keys.get(self._keys.interval, b"")
+
+        # While the queue is idle, the worker can stop checking that this dispatcher is alive.
         if self._loaded.is_set():
             supply.revision = self._revision
             has_work = bool(self._offers) or has_skipped

@@ -72,7 +72,7 @@ class JobQueue:
 
     def idle_s(self) -> float:
         """Return the time until a job can next start, unless the store changes."""
-        if self.ready or (self.key_limiter is not None and self.key_limiter.is_reading):
+        if self.ready or (self.key_limiter is not None and self.key_limiter.is_computing_keys):
             return 0.0
         next_start_ms = min(self._delayed.next_ms, self._scheduler.next_ms)
         return max(0.0, (next_start_ms - self._wall_ms()) / 1000)
@@ -170,7 +170,7 @@ class JobQueue:
         key = ""
         gate_below = 0
         if self.key_limiter is not None:
-            key, gate_below = self.key_limiter.terms_of(job_id)
+            key, gate_below = self.key_limiter.claim_conditions(job_id)
         return Offer(job_id, entry.value, entry.mod_revision, permit, key, gate_below)
 
     def release(self, offer: Offer, concurrency_key: str = "") -> None:
@@ -178,4 +178,4 @@ class JobQueue:
         if self._rate_limiter is not None and offer.permit is not None:
             self._rate_limiter.release(*offer.permit)
         if self.key_limiter is not None and concurrency_key:
-            self.key_limiter.learn(offer.job_id, concurrency_key)
+            self.key_limiter.set_key_from_worker(offer.job_id, concurrency_key)

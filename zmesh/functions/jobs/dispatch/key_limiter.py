@@ -4,7 +4,12 @@ A job's *concurrency key* is a hash of the arguments that its function names in 
 ``concurrency_key="customer"``, only one job per customer is in progress at a time.
 
 The limiter sits in front of the ready queue. ``add`` takes an unclaimed job, ``run`` computes its key in the
-background, and ``_refill`` *admits* the job to the ready queue once fewer jobs hold that key than the limit allows.
+background, and ``_refill`` *admits* the job to the ready queue once that key has fewer *active* jobs than its limit.
+A job is active from its first claim by a worker until it has ended and its last thread has exited.
+
+    add -> _unread -> _computing -> _waiting -> ready queue -> claimed by a worker
+
+A variable named ``key`` is always a concurrency key. Only ``entry.key`` and ``store.keys`` are keys of the Raft store.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.functions.jobs.dispatch.ready_queue import ReadyQueue
 from zmesh.functions.jobs.records import JobRecord, page_at
-from zmesh.functions.jobs.replay.arguments import fix_arguments
+from zmesh.functions.jobs.replay.arguments import decode_job_arguments
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.store import EARLIER_ATTEMPT, JobStore
@@ -60,12 +65,12 @@ class _FreeJob(NamedTuple):
 class _KeyGroup:
     """The jobs that share one concurrency key."""
 
-    __slots__ = ("admitted", "holders", "waiting")
+    __slots__ = ("active_jobs", "admitted", "waiting")
 
     def __init__(self) -> None:
         # These jobs count toward the key's limit. The values are reference counts. A job has one reference from its
         # first claim until it ends. Each running attempt adds another.
-        self.holders = Counter[str]()
+        self.active_jobs = Counter[str]()
         # ``waiting`` has the unclaimed jobs in start order. If the key has N free slots, the first N jobs are also in
         # ``admitted`` and in the ready queue.
         self.waiting: list[_FreeJob] = []
@@ -75,9 +80,8 @@ class _KeyGroup:
 class KeyLimiter:
     """Limits the number of active jobs that have the same concurrency key. Other jobs stay out of the ready queue.
 
-    A job holds its key from the time a worker first claims the job until the job ends. The claim writes the key into
-    the job's record. The dispatcher counts the unfinished jobs with that key, so releasing a key needs no separate
-    write that a crash could prevent.
+    A job's first claim writes the concurrency key into the job's record. The dispatcher counts the unfinished jobs with
+    that key, so releasing a key needs no separate write that a crash could prevent. Three cases need more than that.
 
     The dispatcher's count may be stale, so each claim also increments a counter in the store, the key's *gate*. If the
     dispatcher saw room for 3 more jobs, claims fail once the counter has grown by 3.
@@ -97,7 +101,7 @@ class KeyLimiter:
         self.suspects = ""
         # The counter of each gate, by its key in the store.
         self.gate_versions: dict[str, int] = {}
-        # The revision of this dispatcher's first read.
+        # The store's revision at this dispatcher's first read. Jobs up to that revision are older than the dispatcher.
         self._first_revision = 0
         self._store = store
         self._signature = server.signature
@@ -110,10 +114,11 @@ class KeyLimiter:
         self._wakeup = asyncio.Event()
 
         # The following dictionaries are indexed by job id.
-        # ``_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
-        self._keys: dict[str, tuple[str, str]] = {}
-        # ``_held_keys`` has the concurrency key that each job currently holds.
-        self._held_keys: dict[str, str] = {}
+        # ``_computed_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
+        # An empty key means that a worker must compute it.
+        self._computed_keys: dict[str, tuple[str, str]] = {}
+        # ``_claimed_keys`` has the key in the record of each unfinished job that has been claimed.
+        self._claimed_keys: dict[str, str] = {}
         # ``_holds`` has a store key for each attempt of the job that is still running, with a future for its end.
         self._holds: dict[str, dict[str, asyncio.Future[None]]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
@@ -122,10 +127,10 @@ class KeyLimiter:
         self._computing: dict[str, _FreeJob] = {}
         self._waiting: dict[str, _FreeJob] = {}
         # These jobs cannot start yet, because an earlier attempt of the same job is still running.
-        self._behind_hold: dict[str, _FreeJob] = {}
+        self._behind_own_attempt: dict[str, _FreeJob] = {}
 
     @property
-    def is_reading(self) -> bool:
+    def is_computing_keys(self) -> bool:
         return bool(self._unread or self._computing)
 
     def delays_jobs(self, job_ids: Sequence[str]) -> bool:
@@ -136,7 +141,7 @@ class KeyLimiter:
                 group = self._groups[key]
                 if len(group.waiting) > len(group.admitted):
                     return True
-        return any(job_id in self._behind_hold for job_id in job_ids)
+        return any(job_id in self._behind_own_attempt for job_id in job_ids)
 
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
@@ -145,21 +150,24 @@ class KeyLimiter:
 
         This removes the job from the queue. If the job is still unclaimed, the caller must requeue it with ``add``.
         """
-        earlier_key = self._held_keys.pop(job_id, "")
+        # Count the new record before discounting the old one. Otherwise, the key would briefly have a free slot, and
+        # another job would be admitted.
+        earlier_key = self._claimed_keys.pop(job_id, "")
         if record is not None and record.concurrency_key:
-            self._held_keys[job_id] = record.concurrency_key
-            self._count_holder(record.concurrency_key, job_id, +1)
+            self._claimed_keys[job_id] = record.concurrency_key
+            self._count_active(record.concurrency_key, job_id, +1)
         self._withdraw(job_id)
         if earlier_key:
-            self._count_holder(earlier_key, job_id, -1)
+            self._count_active(earlier_key, job_id, -1)
         if record is None:
-            self._keys.pop(job_id, None)
+            self._computed_keys.pop(job_id, None)
 
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
         """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
-        # The job may have crashed its worker or a dispatcher. An empty key leaves the computation to a worker.
+        # An unclaimed job that still names a worker has lost that worker. Computing its key may be what has crashed the
+        # worker, or an earlier dispatcher. So do not try that here, but set an empty key.
         if record.worker or record.uid in self.suspects:
-            self._keys.setdefault(job_id, (record.uid, ""))
+            self._computed_keys.setdefault(job_id, (record.uid, ""))
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_hold(self, entry: KeyValue) -> None:
@@ -170,49 +178,51 @@ class KeyLimiter:
         is_known = entry.key in self._holds.get(job_id, ())
         if exists and not is_known:
             self._holds.setdefault(job_id, {})[entry.key] = asyncio.Future()
-            self._count_holder(key, job_id, +1)
+            self._count_active(key, job_id, +1)
         elif is_known and not exists:
             self._holds[job_id].pop(entry.key).set_result(None)
             if not self._holds[job_id]:
                 del self._holds[job_id]
-                if job_id in self._behind_hold:
-                    self._place(self._behind_hold.pop(job_id))
-            self._count_holder(key, job_id, -1)
+                if job_id in self._behind_own_attempt:
+                    self._place(self._behind_own_attempt.pop(job_id))
+            self._count_active(key, job_id, -1)
 
     # -- offering ------------------------------------------------------------------------------------------------------
 
-    def terms_of(self, job_id: str) -> tuple[str, int]:
+    def claim_conditions(self, job_id: str) -> tuple[str, int]:
         """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
 
         The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments the key's gate (a
         counter in the store), and succeeds only if the gate was below ``bound``. A bound of 0 disables the check.
         """
-        if job_id in self._held_keys:
-            return self._held_keys[job_id], 0
-        _, key = self._keys[job_id]
+        # A job that is already active needs no further slot.
+        if job_id in self._claimed_keys:
+            return self._claimed_keys[job_id], 0
+        _, key = self._computed_keys[job_id]
         if not key:
             return key, 0
-        room = self._limit.jobs - len(self._groups[key].holders)
+        room = self._limit.jobs - len(self._groups[key].active_jobs)
         gate = self._store.keys.gate + key[:GATE_DIGITS]
         return key, self.gate_versions.get(gate, 0) + room
 
-    def learn(self, job_id: str, key: str) -> None:
+    def set_key_from_worker(self, job_id: str, key: str) -> None:
         """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
-        if job_id in self._keys:
+        if job_id in self._computed_keys:
             self._withdraw(job_id)
-            uid, _ = self._keys[job_id]
-            self._keys[job_id] = uid, key
+            uid, _ = self._computed_keys[job_id]
+            self._computed_keys[job_id] = uid, key
 
     # -- the groups ----------------------------------------------------------------------------------------------------
 
     def _place(self, job: _FreeJob) -> None:
         """Put an unclaimed job into the stage that it must wait in next, or into the ready queue."""
-        uid, key = self._keys.get(job.job_id, ("", ""))
+        uid, key = self._computed_keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
-            self._behind_hold[job.job_id] = job
+            self._behind_own_attempt[job.job_id] = job
             hold_ended = next(iter(self._holds[job.job_id].values()))
             self._store.explain_wait(job.job_id, EARLIER_ATTEMPT, until=hold_ended)
-        elif job.job_id in self._held_keys:
+        elif job.job_id in self._claimed_keys:
+            # The job is being retried or moved, and still has the slot from its first claim.
             self._admit(job)
         elif uid != job.uid:
             # The job's concurrency key has not been computed yet.
@@ -226,24 +236,26 @@ class KeyLimiter:
             self._waiting[job.job_id] = job
             insort(self._groups[key].waiting, job)
             self._refill(key)
-            self._ready.wakeup.set()  # The dispatcher tells its own worker about ``delays_jobs``.
+            # Wake the dispatcher even if no job was admitted, because the result of ``delays_jobs`` may have changed.
+            self._ready.wakeup.set()
 
     def _withdraw(self, job_id: str) -> None:
+        """Remove a job from whichever stage it is waiting in."""
         self._unread.pop(job_id, None)
         self._computing.pop(job_id, None)
-        self._behind_hold.pop(job_id, None)
+        self._behind_own_attempt.pop(job_id, None)
         job = self._waiting.pop(job_id, None)
         if job is not None:
-            _, key = self._keys[job_id]
+            _, key = self._computed_keys[job_id]
             waiting = self._groups[key].waiting
             del waiting[bisect_left(waiting, job)]
             self._refill(key)
 
-    def _count_holder(self, key: str, job_id: str, change: int) -> None:
-        holders = self._groups[key].holders
-        holders[job_id] += change
-        if not holders[job_id]:
-            del holders[job_id]
+    def _count_active(self, key: str, job_id: str, change: int) -> None:
+        active_jobs = self._groups[key].active_jobs
+        active_jobs[job_id] += change
+        if not active_jobs[job_id]:
+            del active_jobs[job_id]
             self._stalls.end(key)
         self._refill(key)
 
@@ -253,7 +265,7 @@ class KeyLimiter:
         A job that was admitted earlier, but is no longer among the first, leaves the ready queue and keeps waiting.
         """
         group = self._groups[key]
-        room = max(0, self._limit.jobs - len(group.holders))
+        room = max(0, self._limit.jobs - len(group.active_jobs))
         admitted = {job.job_id: job for job in group.waiting[:room]}
         for job_id in group.admitted:
             if job_id not in admitted:
@@ -263,10 +275,10 @@ class KeyLimiter:
                 self._admit(job)
         group.admitted = admitted
         if group.waiting and not room:
-            self._stalls.begin(key, next(iter(group.holders)))
+            self._stalls.begin(key, next(iter(group.active_jobs)))
         else:
             self._stalls.end(key)
-        if not (group.waiting or group.holders):
+        if not (group.waiting or group.active_jobs):
             del self._groups[key]
 
     def _admit(self, job: _FreeJob) -> None:
@@ -321,13 +333,14 @@ class KeyLimiter:
 
     async def _store_suspects(self) -> None:
         """Store which jobs' keys are being computed now, for the next dispatcher's ``suspects``."""
-        key = self._store.keys.computing
+        store_key = self._store.keys.computing
         uids = " ".join(job.uid for job in self._computing.values())
-        write = Put(key, uids.encode()) if uids else Delete(key)
+        write = Put(store_key, uids.encode()) if uids else Delete(store_key)
         txn = Txn((), (write,))
         await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
 
     async def _compute_in_order(self, arguments: dict[_FreeJob, list[KeyValue]]) -> None:
+        """Compute the keys of a batch in threads, and place its jobs. A job with a slow key is placed later."""
         futures = {job: self._threads.run(partial(self._key_of, stored)).future for job, stored in arguments.items()}
         # Wait for the whole batch while it progresses, so that its jobs are queued together and ordered by priority.
         pending = set(futures.values())
@@ -350,7 +363,7 @@ class KeyLimiter:
         if not stored:
             return ""
         _, payload = caller_of(stored[0].value)
-        return self._limit.key_of(fix_arguments(self._signature, payload, None).values)
+        return self._limit.key_of(decode_job_arguments(self._signature, payload, None).values)
 
     def _place_computed(self, job: _FreeJob, future: _KeyFuture) -> None:
         if self._computing.get(job.job_id) is job:
@@ -358,7 +371,7 @@ class KeyLimiter:
             key, error = future.result()
             if error is not None:
                 key = ""
-            self._keys[job.job_id] = job.uid, key
+            self._computed_keys[job.job_id] = job.uid, key
             self._place(job)
 
 

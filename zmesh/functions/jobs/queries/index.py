@@ -61,6 +61,18 @@ class JobIndex:
     The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query copies
     all job records into memory, and a watch keeps the copy current. The copy is dropped after ``IDLE_S`` without a
     query. Records stay encoded, because their first byte (the *tag*) already identifies the job's state.
+
+    The index consists of *buckets*, which are named sets of jobs. Each job is in exactly one bucket of the first group
+    below, and in any number of the second:
+
+        the bucket's name   its jobs
+        a state's tag       have that state, and belong to neither of the next two buckets
+        _TIMED              are queued with a start time or a retry delay
+        _BLOCKED            have code that no longer matches their history
+
+        _UNDECODABLE        have arguments that a worker could not decode
+        _OF_FORMAT % N      need a worker that knows storage format N
+        an owner (a str)    were spawned by that gateway token
     """
 
     def __init__(self, store: JobStore) -> None:
@@ -84,7 +96,7 @@ class JobIndex:
         workers = await self._refresh()
         counts = {state.value: len(self._buckets.get(tag, ())) for state, tag in TAG_BY_STATE.items()}
         # If the function has no worker, jobs that are stored as running count as queued.
-        if self._store.blocked_reason:
+        if self._store.no_worker_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
         due = bisect_right(self._due_times, self._store.runtime.wall_ms())
@@ -105,23 +117,32 @@ class JobIndex:
 
     def _oldest_queued_ms(self) -> int:
         """Return since when the oldest job that is due has been waiting, or 0 if there is none."""
-        times = [due_ms for due_ms in self._due_times[:1] if due_ms <= self._store.runtime.wall_ms()]
+        # A delayed job has been waiting since it became due, and any other job since it was created.
+        waiting_since_ms = []
+        if self._due_times and self._due_times[0] <= self._store.runtime.wall_ms():
+            waiting_since_ms.append(self._due_times[0])
         for name in self._buckets_of(JobState.QUEUED):
-            if name != _TIMED and name in self._buckets:
-                bucket = self._buckets[name]
-                records = (read_record(entry.value) for entry in self._candidates([name]) if entry.key in bucket)
-                oldest = next(filter(None, records), None)
-                if oldest is not None:
-                    times.append(oldest.created_ms)
-        return min(times, default=0)
+            oldest = None if name == _TIMED else self._oldest_in(name)
+            if oldest is not None:
+                waiting_since_ms.append(oldest.created_ms)
+        return min(waiting_since_ms, default=0)
+
+    def _oldest_in(self, name: bytes) -> JobRecord | None:
+        if name not in self._buckets:
+            return None
+        for entry in self._candidates([name]):
+            record = read_record(entry.value) if entry.key in self._buckets[name] else None
+            if record is not None:
+                return record
+        return None
 
     def _obstacle(self, counts: dict[str, int]) -> tuple[str, int]:
         """Return the main reason why jobs are stuck, and the number of stuck jobs."""
         store = self._store
         due = counts["queued"] - counts["delayed"]
         waiting = due + counts["asking"]
-        if store.blocked_reason and waiting:
-            return store.blocked_reason, waiting + counts["blocked"]
+        if store.no_worker_reason and waiting:
+            return store.no_worker_reason, waiting + counts["blocked"]
         if store.stall_reason and due:
             return store.stall_reason, due + counts["blocked"]
 
@@ -152,22 +173,23 @@ class JobIndex:
         """
         await self._refresh()
         states = default_states if wanted.state is None else [wanted.state]
-        names = dict.fromkeys(name for state in states for name in self._buckets_of(state))
-        # A state's bucket is named after its tag. The jobs in ``_TIMED`` and ``_BLOCKED`` are stored as queued.
-        tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in names)
-        prefix = self._store.keys.status + wanted.id_prefix
-        owned = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
+        state_buckets = dict.fromkeys(name for state in states for name in self._buckets_of(state))
 
+        # Decoding a record is slow, so most jobs are ruled out by their key and their tag. A state's bucket is named
+        # after its tag, and the jobs in ``_TIMED`` and ``_BLOCKED`` have the tag of queued jobs.
+        possible_tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in state_buckets)
+        key_prefix = self._store.keys.status + wanted.id_prefix
+        possible_keys = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
+
+        # Search the owner's jobs, or else those in the wanted states. Copy them, since the loop below has an ``await``.
+        candidates = list(self._candidates([wanted.owner] if wanted.owner else state_buckets))
         found: list[KeyValue] = []
-        # Copy the candidates, because the loop below yields to the event loop.
-        candidates = list(self._candidates([wanted.owner] if wanted.owner else names))
         for number, entry in enumerate(reversed(candidates), start=1):
             if not number % BATCH:
                 await asyncio.sleep(0)
-            # Decoding is slow, so first apply the filters that do not need it.
-            if entry.create_revision >= before or not entry.value.startswith(tags):
+            if entry.create_revision >= before or not entry.value.startswith(possible_tags):
                 continue
-            if not entry.key.startswith(prefix) or entry.key not in owned:
+            if not entry.key.startswith(key_prefix) or entry.key not in possible_keys:
                 continue
             record = read_record(entry.value)
             if record is not None and self.matches(wanted, record):
@@ -207,7 +229,7 @@ class JobIndex:
         if state is JobState.BLOCKED:
             return [_BLOCKED]
         if state is JobState.QUEUED:
-            return [_TIMED, _QUEUED, _RUNNING] if self._store.blocked_reason else [_TIMED, _QUEUED]
+            return [_TIMED, _QUEUED, _RUNNING] if self._store.no_worker_reason else [_TIMED, _QUEUED]
         return [TAG_BY_STATE[state]]
 
     def _candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
@@ -286,7 +308,7 @@ class JobIndex:
     def _update(self, entry: KeyValue) -> None:
         known = self._jobs.get(entry.key)
         if known is not None:
-            for bucket in self._account(known, -1):
+            for bucket in self._update_totals_and_classify(known, -1):
                 del self._buckets[bucket][entry.key]
                 if not self._buckets[bucket]:
                     del self._buckets[bucket]
@@ -295,13 +317,14 @@ class JobIndex:
             self._jobs.pop(entry.key, None)
             return
         self._jobs[entry.key] = entry
-        for bucket in self._account(entry, +1):
+        for bucket in self._update_totals_and_classify(entry, +1):
             self._buckets.setdefault(bucket, {})[entry.key] = None
 
-    def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
+    def _update_totals_and_classify(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
         """Update ``_backlog_bytes`` and ``_due_times`` for a job, and return the names of the job's buckets.
 
-        ``sign`` is +1 when the job is added to the index, and -1 when it is removed.
+        ``sign`` is +1 when the job is added to the index, and -1 when it is removed. One method does both tasks, so
+        that the record is decoded only once.
         """
         tag = entry.value[:1]
         buckets: tuple[bytes | str, ...] = (tag,)
@@ -320,7 +343,8 @@ class JobIndex:
                 self._due_times.insert(position, due_ms)
             else:
                 del self._due_times[position - 1]
-        if record.is_hidden and not record.has_ended:
+        needs_recent_worker = record.is_hidden and not record.has_ended
+        if needs_recent_worker:
             buckets += (_OF_FORMAT % record.format,)
 
         if not record.owner:

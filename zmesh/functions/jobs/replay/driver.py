@@ -8,8 +8,20 @@ resumes it. ``Driver._advance`` is the main loop's body, and the best place to s
    the recorded outcome, or fire the recorded timer.
 2. Record. Let new operations run, store their outcomes, and then deliver them.
 
-A job gives up its concurrency slot when none of its parts can run. The calls of ``JobSlot.hold`` and ``release`` in
-this module keep count of the parts that can.
+For example, a job gathers the steps A and B, and then runs C. Its worker died after A and B were stored, B first. In
+the next attempt, A and B park. The driver resumes B and then A with their recorded results, which ends the replay. C
+has no recorded outcome, so it runs, and parks until its result is stored.
+
+After a deploy, the code may no longer do what the history says. ``_wait_or_skip`` then relaxes the replay in stages.
+If that does not help, ``_handle_divergence`` *blocks* the job, which then waits for other code or for an operator.
+
+Three more terms are used throughout:
+
+- A *position* in the history is ``(turn, time in microseconds)``. ``Driver`` explains turns.
+- A *wakeup* is an expired timer or a finished thread. An *exact* replay fires wakeups in their recorded order, and an
+  *approximate* one by their due times (see ``timing/clock.py``).
+- A job gives up its concurrency *slot* when none of its parts can run. ``JobSlot.hold`` and ``release`` are a reference
+  count of the parts that can.
 """
 
 from __future__ import annotations
@@ -69,7 +81,7 @@ class Driver:
     A waiting operation is in one of three states:
 
     - *matched*: The job's history has its outcome, which the replay will deliver.
-    - *held*: The history has no outcome for it. It will run after the replay.
+    - *postponed*: The history has no outcome for it. It will run after the replay.
     - *finished*: It has just run. Its outcome will be part of the next turn.
 
     If the code does not start the operations that its history lists, the code has *diverged*.
@@ -98,7 +110,8 @@ class Driver:
         self._matched: dict[str, JobOperation] = {}
         # This heap has the operations whose recorded outcomes may be delivered out of order (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
-        self._held: dict[JobOperation, None] = {}
+        # This ordered set has the operations without a recorded outcome, which wait until the replay lets them run.
+        self._postponed: dict[JobOperation, None] = {}
         # These operations have no exact match in the job's history. They may get an approximate match later, such as a
         # recorded call of the same step with different arguments.
         self._unnamed: dict[JobOperation, None] = {}
@@ -111,7 +124,7 @@ class Driver:
         self._has_code_reacted = False
         # This is the deadline for the job's code to reproduce the next recorded event, on the event loop's clock.
         # It is None until the driver has to wait.
-        self._deadline: float | None = None
+        self._event_deadline: float | None = None
         # This is the position of the first recorded event that the job's code has failed to reproduce.
         self._diverged_at = NEVER
 
@@ -125,7 +138,8 @@ class Driver:
 
     def begin(self, owner: object) -> None:
         """Note that the current task awaits ``owner``, an operation or an unrecorded wait, until ``end`` is called."""
-        # The first open operation takes over the scope's hold on the slot, and the last one gives it back.
+        # An open scope already counts as one runnable part of the job. That also covers the first thing that it
+        # awaits, so only further ones add to the slot's count.
         if self._awaited or self._clock.is_closed:
             self._slot.hold()
         if self._awaited:
@@ -164,25 +178,28 @@ class Driver:
         else:
             if operation.opened is not None:
                 self.consume(operation.opened)
-            if not self.must_hold(operation):
+            if not self.must_postpone(operation):
                 return
-            self.hold(operation)
+            self.postpone(operation)
         await self.park(operation)
 
     def replay_key(self, key: JobOperation) -> None:
         """Replay a request for an idempotency key, or record a new one. The caller waits for neither."""
-        self._recorder.announce_soon()
+        self._recorder.store_step_name_soon()
         known = self._history.opened.get(key.identity.of_try)
         if known is not None:
+            # An earlier attempt has recorded this request, so the replay may be waiting for it.
             self._note_begin(known)
             self.consume(known)
             self.wake()
         elif not (key.is_alone or self._lifecycle.is_over):
+            # Several tasks are running. Record which of them has got this key, before any step can use the key.
             key.began = self._recorder.position()
             self._recorder.note_open(key, b"")
             self._journal.add_barrier()
 
     def _match(self, operation: JobOperation, entry: Entry) -> None:
+        """Register an operation to receive the recorded outcome ``entry`` when the replay reaches that entry."""
         operation.entry = entry
         self._matched[entry.key] = operation
         if entry.of_try not in self._history.ordered:
@@ -192,14 +209,14 @@ class Driver:
         if entry.outcome is not EntryOutcome.ABANDONED:
             heappush(self._unordered, (entry.ended, next(self._tiebreakers), operation))
 
-    def hold(self, operation: JobOperation) -> None:
+    def postpone(self, operation: JobOperation) -> None:
         """Register an operation that has no recorded outcome, and may not run before the replay allows it."""
         operation.entry = None
-        self._held[operation] = None
+        self._postponed[operation] = None
         if not operation.identity.name.text:
             self._unnamed[operation] = None
 
-    def must_hold(self, operation: JobOperation) -> bool:
+    def must_postpone(self, operation: JobOperation) -> bool:
         """Whether an operation that has no recorded outcome must wait for the replay before it runs."""
         if self._history.events or self._history.required or self._unordered:
             return True
@@ -234,7 +251,7 @@ class Driver:
 
     def forget(self, operation: JobOperation) -> bool:
         """Drop an operation that the code no longer awaits. Returns whether it was waiting for a recorded outcome."""
-        self._held.pop(operation, None)
+        self._postponed.pop(operation, None)
         self._unnamed.pop(operation, None)
         if self._task is not None:
             self.wake()
@@ -245,7 +262,7 @@ class Driver:
         if not self._matched or operation.entry is None or self._matched.get(operation.entry.key) is not operation:
             return False
         del self._matched[operation.entry.key]
-        self._clock.has_waiting_operations = bool(self._matched or self._held)
+        self._clock.has_waiting_operations = bool(self._matched or self._postponed)
         return True
 
     def _note_begin(self, entry: Entry) -> None:
@@ -255,6 +272,7 @@ class Driver:
         self._clock.note_begin(began_us)
 
     def close(self) -> None:
+        """End the replay, because the function of the job or step has exited."""
         self.end_replay()
         self._activity.set()
         if not self._awaited:
@@ -265,7 +283,7 @@ class Driver:
     def wake(self) -> None:
         """Signal that there may be something to deliver, and start the driver's task unless it is running."""
         self._activity.set()
-        self._clock.has_waiting_operations = bool(self._matched or self._held)
+        self._clock.has_waiting_operations = bool(self._matched or self._postponed)
         if self._task is None and not self._lifecycle.is_over:
             self._slot.hold()
             self._task = self._lifecycle.spawn(self._drive, "job replay")
@@ -274,7 +292,10 @@ class Driver:
         self._attempt.busy_replays += 1
         try:
             for number in count(1):
-                if self._lifecycle.is_over or not await self._advance():
+                if self._lifecycle.is_over:
+                    return
+                has_worked = await self._advance()
+                if not has_worked:
                     return
                 if self._recorder.has_entries and not number % EVENTS_PER_PAUSE:
                     await asyncio.sleep(0.001)
@@ -310,15 +331,15 @@ class Driver:
         if is_cancel_pending and (has_new_operations or not self.unreplayed()):
             await self._await_cancel()
             return True
-        has_released = self._release_held() if self._held else False
-        if has_released:
+        has_started = self._start_postponed() if self._postponed else False
+        if has_started:
             return True
 
         if self.finished:
             await self._record_turn()
             return True
 
-        is_stalled = bool(self._held or self._matched) and not self.running
+        is_stalled = bool(self._postponed or self._matched) and not self.running
         if not is_stalled or self._clock.is_closed:
             return False
         # Operations are waiting, but nothing is running that could release them. Unless the job's code makes progress
@@ -376,10 +397,10 @@ class Driver:
         outcomes: dict[JobOperation, Entry] = {}
         writes: list[Write] = []
         size = 0
-        # Outcomes are normally stored before the job's code sees them. If ``can_wait`` stays true, they are stored in
-        # the background instead. That is safe if repeating the operation after a crash gives the same outcome, as with
-        # a sleep. The operation must also not have run concurrently with another.
-        can_wait = True
+
+        # Outcomes are normally stored before the job's code sees them. They may be stored in the background instead if
+        # a crash would lose nothing: each operation ran alone, and gives the same outcome again, as a sleep does.
+        may_store_later = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation, entry = self.finished[0]
             size += len(entry.data)
@@ -393,9 +414,9 @@ class Driver:
                 operation.entry = outcomes[operation] = replace(entry, ended=(turn, self._clock.now()))
                 writes += [self._recorder.put(operation.entry), *operation.writes]
                 is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
-                can_wait = can_wait and is_repeatable and operation.is_alone
+                may_store_later = may_store_later and is_repeatable and operation.is_alone
 
-        if can_wait and not (self._journal.is_behind or self._attempt.restart):
+        if may_store_later and not (self._journal.is_behind or self._attempt.restart):
             self._journal.add(*writes)
             self._journal.flush_soon()
         else:
@@ -414,8 +435,9 @@ class Driver:
             # belongs to the worker.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
 
+        # Deliver the turn. The wakeups that the code has seen until now still belong to the previous turn.
         await self._slot.acquire()
-        await self._clock.make_room()
+        await self._clock.wait_for_delivery_turn()
         self._recorder.note_wakeups()
         self._recorder.turn = turn
         for operation in outcomes:
@@ -432,17 +454,18 @@ class Driver:
                 return True
         return False
 
-    def _release_held(self) -> bool:
+    def _start_postponed(self) -> bool:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required:
             return False
-        released = [operation for operation in self._held if not self.must_hold(operation)]
-        self._release(released)
-        return bool(released)
+        runnable = [operation for operation in self._postponed if not self.must_postpone(operation)]
+        self._let_run(runnable)
+        return bool(runnable)
 
-    def _release(self, operations: list[JobOperation]) -> None:
+    def _let_run(self, operations: list[JobOperation]) -> None:
+        """Resume postponed operations, without giving them an outcome."""
         for operation in operations:
-            del self._held[operation]
+            del self._postponed[operation]
             self._unnamed.pop(operation, None)
             self._unpark(operation)
 
@@ -456,7 +479,10 @@ class Driver:
         await self._let_code_react_if_racing()
 
     async def _replay_event(self, event: ReplayEvent) -> None:
-        """Try to replay the next event of the job's history. On success, remove the event from the queue."""
+        """Try to replay the next event of the job's history.
+
+        On success, the event leaves the queue. Otherwise it stays at the front, and ``_advance`` tries it again.
+        """
         events = self._history.events
         turn, time_us = event.position
         if event.action is Action.RESTART:
@@ -467,18 +493,23 @@ class Driver:
             await self._fire_timers(time_us)
             await self._cancel()
         elif event.wakeups is not None:
-            if not await self._replay_wakeups(event.wakeups):
+            is_replayed = await self._replay_wakeups(event.wakeups)
+            if not is_replayed:
                 return
-        elif not await self._wait_until_reproduced(event):
-            return
-        elif event.action is Action.DELIVER:
-            await self._replay_turn(event)
-            return
+        else:
+            # The event concerns an operation: its start, its abandonment or its outcome.
+            may_continue = await self._wait_until_reproduced(event)
+            if not may_continue:
+                return
+            if event.action is Action.DELIVER:
+                # This removes all events of the turn from the queue.
+                await self._replay_turn(event)
+                return
 
         # ``end_replay`` may have emptied the queue in the meantime.
         if events and events[0] is event:
             events.popleft()
-            self._deadline = None
+            self._event_deadline = None
             self._recorder.turn = max(self._recorder.turn, turn)
             self._clock.move_to(time_us)
 
@@ -524,18 +555,22 @@ class Driver:
                     if self._activity.is_set():
                         return False
                 self._has_code_reacted = True
-            if not self._clock.fire_next(time_us + TIMER_SLACK_US):
-                break
+            has_fired = self._clock.fire_next(time_us + TIMER_SLACK_US)
+            if not has_fired:
+                return await self._wait_or_skip(event)
             self._has_code_reacted = False
-        else:
-            self._clock.move_to(time_us)
+
+        # The code keeps setting timers, as a polling loop does. Jump to the event's time instead of firing them all.
+        self._clock.move_to(time_us)
         return await self._wait_or_skip(event)
 
     async def _wait_or_skip(self, event: ReplayEvent) -> bool:
         """Handle a recorded event that the job's code has not repeated yet.
 
         This first waits for the code. It then looks for a waiting operation that resembles the recorded one, such as a
-        sleep of another duration. If there is none, it gives up. Returns True if the replay should skip the event.
+        sleep of another duration. If there is none, the event is skipped, or the code has diverged.
+
+        Returns True to skip the event. False means that something has changed, and the driver must look again.
         """
         # Waiting is pointless while all of the job's tasks are idle, so try an approximate match first.
         if self._unnamed and self._tasks.is_idle and self._match_approximately(event.entry):
@@ -549,13 +584,8 @@ class Driver:
             if has_progressed:
                 return False
 
-        # Relax the replay in stages: accept a similar operation, then timers in any order, then any recorded call.
-        if self._adopt_sleep(event.entry) or self._match_approximately(event.entry):
-            return False
-        if self._clock.approximate():
-            self._has_code_reacted = False
-            return False
-        if not self._matched and self._match_approximately(entry=None):
+        has_relaxed = self._relax_replay(event.entry)
+        if has_relaxed:
             return False
 
         self._diverged_at = min(self._diverged_at, event.position)
@@ -567,6 +597,24 @@ class Driver:
         self._make_unordered(event.entry)
         return True
 
+    def _relax_replay(self, expected: Entry) -> bool:
+        """Make the smallest concession that may let a stalled replay continue. Returns False if there is none."""
+        # First, accept a waiting operation that resembles the expected one.
+        has_matched = self._adopt_sleep(expected) or self._match_approximately(expected)
+        if has_matched:
+            return True
+
+        # Next, stop enforcing the recorded order of timers.
+        has_freed_wakeups = self._clock.switch_to_approximate()
+        if has_freed_wakeups:
+            self._has_code_reacted = False
+            return True
+
+        # Finally, if no operation has a recorded outcome yet, accept a match with any recorded call.
+        if self._matched:
+            return False
+        return self._match_approximately(entry=None)
+
     def _expected_s(self, time_us: int) -> float:
         """Return how many seconds to wait for the job's code to reach the time ``time_us`` in its history.
 
@@ -574,9 +622,12 @@ class Driver:
         itself, so the result is 0.
         """
         clock = self._clock
-        is_held_back = clock.is_exact and clock.has_pending and self._tasks.is_idle
-        if is_held_back and all(wakeup.can_fire and not wakeup.is_alone for wakeup in clock.pending()):
-            return 0.0
+        waits_only_for_wakeups = clock.is_exact and clock.has_pending and self._tasks.is_idle
+        if waits_only_for_wakeups:
+            # A thread that is still running, and a sleep that races with nothing, both end without the driver.
+            all_need_driver = all(wakeup.can_fire and not wakeup.is_alone for wakeup in clock.pending())
+            if all_need_driver:
+                return 0.0
         return clock.seconds_until(time_us)
 
     async def _fire_timers(self, until_us: int) -> None:
@@ -588,15 +639,13 @@ class Driver:
     async def _wait_for_code(self, expected_s: float) -> bool:
         """Wait for the job's code to make progress. Returns False if the wait times out."""
         self._activity.clear()
-        is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
+        # The wait has a time limit only if the replay is keeping an operation or a wakeup from the code.
+        is_waiting = bool(self._matched or self._postponed) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
-        # Each new timer counts as progress, so a task that polls could stall the replay forever. After about twice the
-        # timeout, stop enforcing the recorded order of timers, and fire them by their due times instead.
         if timeout_s is not None and self._clock.is_exact:
-            now = self._lifecycle.loop.time()
-            self._deadline = self._deadline or now + timeout_s
-            if now > self._deadline + timeout_s:
-                self._clock.approximate()
+            self._end_exact_replay_if_overdue(timeout_s)
+
+        # While this driver only waits, it does not count as busy, so that it cannot delay a cancellation (``_cancel``).
         self._attempt.busy_replays -= 1
         try:
             async with self._slot.waiting():
@@ -605,11 +654,24 @@ class Driver:
                         await self._wait_for_activity()
         finally:
             self._attempt.busy_replays += 1
+
         # If the event loop was blocked, the job's code had no chance to run before the timeout. Let it run now.
         if not self._activity.is_set():
             await self._let_code_react(again=True)
         self._has_code_reacted = not self._activity.is_set()
         return self._activity.is_set()
+
+    def _end_exact_replay_if_overdue(self, timeout_s: float) -> None:
+        """Switch to an approximate replay once the current event has been awaited for about twice ``timeout_s``.
+
+        Each new timer counts as progress, so without this limit, a task that polls could stall the replay forever.
+        """
+        now = self._lifecycle.loop.time()
+        if not self._event_deadline:
+            self._event_deadline = now + timeout_s
+        overdue_at = self._event_deadline + timeout_s
+        if now > overdue_at:
+            self._clock.switch_to_approximate()
 
     async def _wait_for_activity(self) -> None:
         """Wait until the job's code makes progress.
@@ -634,31 +696,37 @@ class Driver:
         is_finished_sleep = entry.step.kind == OperationKind.SLEEP and entry.outcome is EntryOutcome.RESULT
         if not is_finished_sleep or entry.of_try in self._begun:
             return False
-        for operation in self._held:
+        for operation in self._postponed:
             if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
-                del self._held[operation]
+                del self._postponed[operation]
                 self._begun.add(entry.of_try)
                 self._match(operation, entry)
                 return True
         return False
 
     def _make_unordered(self, entry: Entry) -> None:
+        """Let the code have a recorded outcome whenever it asks, instead of at the recorded position."""
         if entry.of_try in self._history.ordered:
             self._history.ordered.remove(entry.of_try)
-            if (operation := self._matched.get(entry.key)) is not None:
+            operation = self._matched.get(entry.key)
+            if operation is not None:
                 self._queue_unordered(operation, entry)
 
     def end_replay(self) -> None:
         """Stop enforcing the recorded order. The job's code can still get the remaining recorded outcomes."""
         history = self._history
         last_turn, end_us = history.end
-        if history.events or not self._clock.is_replaying:
+        is_fully_replayed = not history.events and self._clock.is_replaying
+        if not is_fully_replayed:
+            # The clock is about to jump to the end of the history, which must not make the pending timers expire.
             self._clock.restart_at(end_us)
         while history.events:
             self._make_unordered(history.events.pop().entry)
         self._clock.move_to(end_us)
         self._clock.end_replay()
         self._recorder.turn = max(self._recorder.turn, last_turn)
+
+    # -- code that has diverged from its history -----------------------------------------------------------------------
 
     async def _handle_divergence(self) -> None:
         """Handle a job whose code no longer does what its history recorded.
@@ -671,33 +739,42 @@ class Driver:
         for operation in self._matched.values():
             if operation.entry is not None:
                 self.consume(operation.entry)
-            self.hold(operation)
+            self.postpone(operation)
         self._matched.clear()
 
-        held = [operation for operation in self._held if not operation.future.done()]
+        waiting = [operation for operation in self._postponed if not operation.future.done()]
         # A suspect may repeat recorded work under another name, because the history has entries that nothing matched.
         suspects = [
-            operation for operation in held if self._history.required or self._has_unreplayed_legacy_step(operation)
+            operation for operation in waiting if self._history.required or self._has_unreplayed_legacy_step(operation)
         ]
         harmless = [operation for operation in suspects if operation.kind in REPEATABLE]
         is_cancelled = self._lifecycle.state is AttemptState.CANCEL_PENDING
         if is_cancelled and self.unreplayed():
-            self._lifecycle.block(_explain_divergence(held[0] if held else None, self.unreplayed()))
+            # The code cannot reach the point at which it would have to clean up.
+            first_waiting = waiting[0] if waiting else None
+            self._lifecycle.block(_explain_divergence(first_waiting, self.unreplayed()))
         elif harmless:
-            self._release(harmless)
+            # After a new sleep, for example, the code may return to its recorded path.
+            self._let_run(harmless)
         elif suspects and self._attempt.may_diverge:
-            self._history.required.clear()
-            self._history.is_unblocked = True
-            self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._diverged_at)
+            self._accept_divergence()
         elif suspects:
-            reason = _explain_divergence(suspects[0], self.unreplayed())
-            # Give the running steps time to finish before the job is blocked.
-            self._slot.release()
-            try:
-                await self._slot.drain(STEP_GRACE_S)
-            finally:
-                self._slot.hold()
-            self._lifecycle.block(reason)
+            await self._block_after_running_steps(_explain_divergence(suspects[0], self.unreplayed()))
+
+    def _accept_divergence(self) -> None:
+        """Record that the job may skip the rest of its history, because an operator has called ``Job.unblock``."""
+        self._history.required.clear()
+        self._history.is_unblocked = True
+        self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._diverged_at)
+
+    async def _block_after_running_steps(self, reason: str) -> None:
+        # ``drain`` waits until no part of the job can run, so the driver must not count itself meanwhile.
+        self._slot.release()
+        try:
+            await self._slot.drain(STEP_GRACE_S)
+        finally:
+            self._slot.hold()
+        self._lifecycle.block(reason)
 
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
 
@@ -711,21 +788,34 @@ class Driver:
         if not clock.is_exact:
             await self._fire_timers(group.time_us)
             return True
+
+        # An ordinary group is fired all at once. A group with ``counts`` summarizes a long series, and each call of
+        # this method fires one wakeup of that series.
         wakeups = self._take_counted(group) if group.counts else self._find_simultaneous(group)
-        if wakeups is not None:
-            await self._slot.acquire()
-            for wakeup in wakeups:
-                clock.fire(wakeup)
-            self._deadline = None
-            clock.move_to(min(wakeups[0].due_us, group.time_us) if group.counts else group.time_us)
-            await self._let_code_react(again=True)
-            return not group.counts
-        if clock.fire_next(group.time_us):
+        if wakeups is None:
+            await self._wait_for_missing_wakeups(group)
+            return False
+
+        await self._slot.acquire()
+        for wakeup in wakeups:
+            clock.fire(wakeup)
+        self._event_deadline = None
+        is_complete = not group.counts
+        reached_us = group.time_us if is_complete else min(wakeups[0].due_us, group.time_us)
+        clock.move_to(reached_us)
+        await self._let_code_react(again=True)
+        return is_complete
+
+    async def _wait_for_missing_wakeups(self, group: WakeupGroup) -> None:
+        """Help the code to reach the timers and threads of ``group``. If it does not, give up their recorded order."""
+        has_fired = self._clock.fire_next(group.time_us)
+        if has_fired:
             self._has_code_reacted = False
-        elif not await self._wait_for_code(self._expected_s(group.time_us)):
-            clock.approximate()
+            return
+        has_progressed = await self._wait_for_code(self._expected_s(group.time_us))
+        if not has_progressed:
+            self._clock.switch_to_approximate()
             self._has_code_reacted = False
-        return False
 
     def _find_simultaneous(self, group: WakeupGroup) -> list[Wakeup] | None:
         """Find the job's pending timers and threads that correspond to the recorded ones in ``group``.
@@ -752,6 +842,9 @@ class Driver:
         """Choose the next timer or thread that should wake the job, and decrement its count in ``group.counts``.
 
         For a long series of wakeups, the history stores only these counts, and not the order.
+
+        Returns a list of one wakeup, an empty list if the code has moved past the whole series, or None if the next
+        wakeup is not ready yet.
         """
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
@@ -784,7 +877,7 @@ class Driver:
                 return
         has_matched = self._match_approximately(entry=None)
         if not has_matched:
-            self._release(list(self._unnamed))
+            self._let_run(list(self._unnamed))
         await self._let_code_react()
 
     def _match_approximately(self, entry: Entry | None) -> bool:
@@ -797,7 +890,7 @@ class Driver:
             identity, name = found
             operation = next(waiting for waiting in self._unnamed if waiting.identity is identity)
             operation.identity = replace(identity, name=name)
-            self._release([operation])
+            self._let_run([operation])
         return found is not None
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
@@ -807,8 +900,10 @@ class Driver:
 
         Only the job's own ``Driver`` delivers the cancellation. The ``Driver`` of a step waits until that has happened.
         """
-        if self._recorder.id:
+        is_step_scope = bool(self._recorder.id)
+        if is_step_scope:
             self._resume_steps()
+            # The job's driver waits in ``_cancel`` until no step's driver is busy.
             self._attempt.busy_replays -= 1
             try:
                 await self._lifecycle.cancel_delivered.wait()
@@ -838,8 +933,8 @@ class Driver:
 
         Only steps that have recorded operations of their own are resumed. Returns whether there were any.
         """
-        resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
-        self._release(resumed)
+        resumed = [operation for operation in self._postponed if self._journal.entries_of(operation.scope_id)]
+        self._let_run(resumed)
         return bool(resumed)
 
 
@@ -850,6 +945,7 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
     expected = describe(recorded.step.kind, recorded.label)
     found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
     difference = ""
+    # If both are calls of the same function, name the arguments that differ.
     if new is not None and recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT:
         expected += " with other arguments"
         paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]

@@ -11,6 +11,9 @@ job that gathers the steps A and B, of which B finished first, gives these event
 
 When a job is retried or unblocked, it may take another path from some position on. A marker entry records that range
 of positions, called a *cut*. Results within a cut can still be reused, but their order is no longer enforced.
+
+For example, step A succeeds at position 1, step B fails at 2, and the job raises B's error at 3. A ``REWOUND`` marker
+then records the cut from 2 to 3. The retry replays A, but B's failure lies within the cut, so B runs again.
 """
 
 from __future__ import annotations
@@ -81,6 +84,8 @@ class EntryOutcome(enum.IntEnum):
     UNBLOCKED = 7
 
 
+# A marker is an entry about a whole job or step, and not about one of its operations.
+MARKERS: Final = (EntryOutcome.CANCELLED, EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED)
 FAILURES: Final = (EntryOutcome.ERROR, EntryOutcome.UNSTORABLE, EntryOutcome.ABANDONED)
 
 
@@ -135,6 +140,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def of_try(self) -> Try:
+        """The try that this entry belongs to. Its ``OPEN`` entry and its outcome have the same value here."""
         return self.name, self.tries
 
 
@@ -224,7 +230,7 @@ class ScopeHistory:
         # The results are keyed by ``Entry.name``, so all tries of an operation share one result.
         self._results: dict[str, Entry] = {}
         # The results of these tries arrived after the job had stopped waiting for them.
-        self._late_results: set[Try] = set()
+        self._late_tries: set[Try] = set()
         if entries:
             self._load(sorted(entries, key=lambda entry: entry.ended))
 
@@ -234,21 +240,23 @@ class ScopeHistory:
         self.end = max(turn for turn, _ in ends), max(time_us for _, time_us in ends)
         rewinds = _Cuts(entries, EntryOutcome.REWOUND)
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
-        self.is_unblocked = unblocks.after(START) != NEVER
+        first_unblocked_at = unblocks.next_start(START)
+        self.is_unblocked = first_unblocked_at != NEVER
 
         wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
         others = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
         events = []
         for entry in self._index(others, rewinds):
-            events += self._plan_entry(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
+            events += self._plan_entry(entry, rewinds.next_start(entry.ended), unblocks.next_start(entry.ended))
 
+        # Near a cut, a wakeup is replayed only if the job has reacted to it, by starting or abandoning an operation.
         abandoned_at = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
         # Only operations that the code awaits have an alias. Markers and idempotency keys have none.
         started_at = [entry.began for entry in others if entry.alias]
-        actions = sorted(abandoned_at + started_at)
+        reactions = sorted(abandoned_at + started_at)
         for entry in wakeups:
-            cut = min(rewinds.after(entry.ended), unblocks.after(entry.ended))
-            events += _wakeup_events(entry, actions, cut)
+            cut = min(rewinds.next_start(entry.ended), unblocks.next_start(entry.ended))
+            events += _wakeup_events(entry, reactions, cut)
 
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
 
@@ -256,8 +264,9 @@ class ScopeHistory:
         """Fill ``opened``, ``failures`` and ``_results``. Returns the entries that still matter to a replay."""
         kept = []
         for entry in entries:
-            is_forgotten = entry.ended >= rewinds.after(entry.ended)
-            if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
+            rewound_to = rewinds.next_start(entry.ended)
+            is_within_cut = entry.ended >= rewound_to
+            if is_within_cut and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 # The job was retried after this failure, so the operation starts afresh: forget its deadline and retry
                 # count. A sleep is the exception, and keeps its deadline.
                 if entry.step.kind != OperationKind.SLEEP:
@@ -266,41 +275,45 @@ class ScopeHistory:
                 self.opened[entry.of_try] = entry
             else:
                 kept.append(entry)
+
         for entry in kept:
             if entry.outcome in FAILURES:
                 self.failures[entry.of_try] = entry
             elif entry.outcome is EntryOutcome.RESULT:
                 self._results[entry.name] = entry
+
+        # An ``OPEN`` entry needs a replay event only if its operation has no outcome.
         unfinished = [entry for entry in self.opened.values() if self.find(entry.of_try) is None]
         return kept + unfinished
 
     def _plan_entry(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
-        """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``.
+        """Decide how ``entry`` is replayed, and return its events.
+
+        An ordinary entry gives two events: the replay awaits the operation's start, and later delivers its outcome. The
+        entry is also added to ``required`` and ``ordered``. The code below first handles the exceptions to that rule.
 
         ``rewound_to`` and ``unblocked_at`` are the positions from which a later retry or ``Job.unblock`` lets the job
         take another path, or ``NEVER``. The order of entries is enforced only before the earlier of the two.
         """
         cut = min(rewound_to, unblocked_at)
 
-        # Retries, unblocks and cancellations concern the whole job or step.
-        if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
-            return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
-        is_by_cancel = entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL
-        if is_by_cancel or entry.outcome is EntryOutcome.CANCELLED:
-            self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
-        if entry.outcome is EntryOutcome.CANCELLED:
-            return [ReplayEvent(entry.ended, Action.CANCEL, entry)]
+        if entry.outcome in MARKERS:
+            return self._plan_marker(entry, cut)
+        if entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL:
+            self._note_cancellation(entry.ended)
 
         # This result arrived after the job had stopped waiting for it. Keep it for the step's next try.
         if entry.outcome is EntryOutcome.RESULT and entry.of_try in self.failures:
-            self._late_results.add(entry.of_try)
+            self._late_tries.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
         # Create no event for an unfinished sleep. A deploy may have changed the duration, and the replay would then
         # wait for a sleep that the new code never starts.
         if not has_effects and entry.outcome is EntryOutcome.OPEN:
             return []
-        if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
+
+        is_progress = has_effects and entry.outcome is EntryOutcome.RESULT
+        if is_progress and entry.began < rewound_to:
             self.progress = max(self.progress, entry.began)
 
         # Within a cut, the job may take another path, so the replay does not expect the operation.
@@ -309,7 +322,8 @@ class ScopeHistory:
             return []
 
         is_abandoned = entry.outcome is EntryOutcome.ABANDONED
-        if has_effects and not is_abandoned and not is_unblocked_later:
+        may_be_skipped = not has_effects or is_abandoned or is_unblocked_later
+        if not may_be_skipped:
             self.required[entry.of_try] = entry
         events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
         if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
@@ -317,6 +331,19 @@ class ScopeHistory:
             action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
             events.append(ReplayEvent(entry.ended, action, entry))
         return events
+
+    def _plan_marker(self, marker: Entry, cut: Position) -> list[ReplayEvent]:
+        """Return the replay events for a cancellation, a retry or a ``Job.unblock``."""
+        if marker.outcome is EntryOutcome.CANCELLED:
+            self._note_cancellation(marker.ended)
+            return [ReplayEvent(marker.ended, Action.CANCEL, marker)]
+        is_within_later_cut = marker.ended >= cut
+        return [] if is_within_later_cut else [ReplayEvent(marker.ended, Action.RESTART, marker)]
+
+    def _note_cancellation(self, position: Position) -> None:
+        self.cancelled_at = min(self.cancelled_at or NEVER, position)
+
+    # -- during the replay ---------------------------------------------------------------------------------------------
 
     def find(self, of_try: Try) -> Entry | None:
         """Return the recorded failure of one try of an operation. Fall back on the operation's result, or None."""
@@ -326,11 +353,11 @@ class ScopeHistory:
     def add_late(self, result: Entry) -> None:
         """Keep a step result that arrived after the job had stopped waiting. A retry of the step can reuse it."""
         self._results[result.name] = result
-        self._late_results.add(result.of_try)
+        self._late_tries.add(result.of_try)
 
     def is_late(self, entry: Entry) -> bool:
         """Whether ``entry`` is a step result that arrived after the job had stopped waiting for the step."""
-        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late_results
+        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late_tries
 
     def consume(self, entry: Entry) -> None:
         """Mark an entry as replayed."""
@@ -342,7 +369,7 @@ class ScopeHistory:
             self.failures.pop(entry.of_try, None)
 
 
-def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
+def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
     """Return the replay events for the wakeups (expired timers and finished threads) that ``entry`` records.
 
     The last wakeups before a failure are left out. One of them may be the timeout that made the job fail, and replaying
@@ -350,16 +377,19 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
 
     Args:
         entry: A history entry of kind ``WAKEUPS``.
-        actions: The positions at which the job started an operation, or stopped waiting for one. A wakeup is kept only
-            if an action lies between the wakeup and ``cut``.
+        reactions: The sorted positions at which the job started an operation, or stopped waiting for one. A wakeup is
+            kept only if one of them lies between the wakeup and ``cut``.
         cut: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
     turn, _ = entry.ended
     for group in decode_wakeups(entry.data):
         position = turn, group.time_us
-        if cut == NEVER or bisect_right(actions, position) < bisect_right(actions, cut):
-            events.append(ReplayEvent(position, Action.WAKE, entry, group))
+        if cut != NEVER:
+            reactions_in_between = bisect_right(reactions, cut) - bisect_right(reactions, position)
+            if reactions_in_between <= 0:
+                continue
+        events.append(ReplayEvent(position, Action.WAKE, entry, group))
     return events
 
 
@@ -406,6 +436,9 @@ class _Cuts:
             self._earliest.append(min(self._earliest[-1], cut.began))
         self._earliest.reverse()
 
-    def after(self, position: Position) -> Position:
-        """Among the cuts that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""
+    def next_start(self, position: Position) -> Position:
+        """Return the earliest start among the cuts that end after ``position``, or ``NEVER`` if there is none.
+
+        If the result is not greater than ``position``, that position lies within a cut.
+        """
         return self._earliest[bisect_right(self._ends, position)]

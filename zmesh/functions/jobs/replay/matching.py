@@ -38,7 +38,7 @@ EXACT: Final = (1,)
 
 
 class Likeness(enum.IntEnum):
-    """How the arguments of a call compare with those of a recorded call."""
+    """How the arguments of a call compare with those of a recorded call. A higher value is a greater difference."""
 
     SAME = 0
     # They differ only in timestamps, random ids and temporary names.
@@ -50,6 +50,8 @@ class Likeness(enum.IntEnum):
 
 
 class _Recorded(NamedTuple):
+    """What the history says about the caller and the arguments of one recorded call."""
+
     origin: CallOrigin
     checksums: tuple[int, ...]
     spelling: bytes
@@ -103,9 +105,11 @@ class CallHistory:
             self._namesakes[digest] = Namesakes(digest, (), self._history)
         return self._namesakes[digest]
 
+    # -- the first stage: naming a call when it is made ----------------------------------------------------------------
+
     def identify(self, call: Call, task: ScopeTask) -> CallIdentity:
         """Return the identity of a call. It has no name yet if it is unclear which recorded call it repeats."""
-        # The prefix keeps these digests apart from those of the storage formats before 5.
+        # The prefix "5" is the storage format that introduced these digests. It keeps them apart from older ones.
         digest = self.names.digest_of(b"5 " + call.identity)
         spelling = b"" if call.spelling is None else self.names.digest_of(call.spelling)
         # A deploy may have changed a default, and so the digest. The call is then recognized by how it is written.
@@ -170,16 +174,24 @@ class CallHistory:
         """Detect that the replay has given this call's recorded outcome to an earlier call by mistake.
 
         That happens if the earlier call differed only in what looked like a random id. The mistake shows when this call
-        arrives with exactly the recorded arguments. Returns the entry, marked as ``EXACT``, or None if all is well.
+        arrives with exactly the recorded arguments.
+
+        Call this for each call with binding checksums. ``entry`` is the outcome that the call is about to get, and is
+        remembered if it is not an exact match. Returns the misdelivered entry, marked as ``EXACT``, or else None.
         """
         arguments = identity.origin.arguments
         # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
-        if len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):
+        has_no_arguments = len(identity.checksums) == 1
+        is_exact_match = entry is not None and entry.origin.arguments == arguments
+        if has_no_arguments or is_exact_match:
             return None
+
         if entry is not None:
             self._inexactly_matched[entry.digest, entry.origin.arguments] = entry
         own = self._inexactly_matched.get((identity.name.digest, arguments))
         return None if own is None else replace(own, checksums=EXACT + own.checksums)
+
+    # -- the second stage: calls that had no certain match -------------------------------------------------------------
 
     def match(self, unnamed: Sequence[CallIdentity], entry: Entry | None) -> tuple[CallIdentity, Name] | None:
         """Choose the call in ``unnamed`` that repeats ``entry``, and return it with its name, or return None.
@@ -204,7 +216,7 @@ class CallHistory:
         # A retried job may call a step with new arguments on purpose. Such a call must not get a result that was
         # recorded for other arguments.
         is_match_expected = entry is not None or bool(self._history.required)
-        may_differ = is_match_expected or not namesakes.is_stable
+        may_differ = is_match_expected or not namesakes.has_stable_arguments
 
         for name, recorded in unclaimed.items():
             if entry is not None and name.text != entry.name:
@@ -245,10 +257,15 @@ class CallHistory:
         # Identical arguments match from any task.
         if calls[Likeness.SAME]:
             return calls[Likeness.SAME]
-        # Other arguments do too if the owner does not exist in this attempt, or is the main task, whose id is empty.
+
+        # If the owner does not exist in this attempt, a deploy may have moved the call to any other task. The same is
+        # assumed for a call of the main task, whose id is empty.
         has_owner = bool(task) and (owner is not None or task in self._tasks.ended)
         if not has_owner:
             return calls[Likeness.ALIKE] or calls[Likeness.CHANGED]
+
+        # The owner exists. If it makes such a call too, the tasks may have swapped their items, so a nearly identical
+        # call of any task matches. Arguments that have really changed match only from the owner itself.
         if is_owner_waiting and calls[Likeness.ALIKE]:
             return calls[Likeness.ALIKE]
         return _made_by(task, calls[Likeness.CHANGED])
@@ -264,50 +281,59 @@ class Namesakes:
     The tasks may run in a different order in each attempt, so numbering the calls in order would not work. Instead, the
     job's history stores each name with the ``CallOrigin`` of its call. On replay, the call with the same origin gets
     that name. If no call has that origin, ``CallHistory.match`` picks the most similar call.
+
+    A recorded name starts out unclaimed, and ``claim`` assigns it to a call. A call that repeats nothing gets its name
+    from ``take_new``. If a step fails, ``give_back`` reserves its name for the step's next try.
     """
 
     def __init__(self, digest: bytes, entries: Iterable[Entry], history: ScopeHistory) -> None:
         self.digest = digest
         # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
         # assumed not to vary between attempts.
-        self.is_stable = False
+        self.has_stable_arguments = False
         # This says how the last replayed call differed from the history, if it came from the recorded task. The next
         # one probably differs in the same way, for example by a timestamp.
         self._last_likeness = Likeness.SAME
         # ``take_new`` numbers the names. This is the last number that it has used.
         self._occurrence = 0
         self._retries: list[_Retry] = []
-        self._recorded: dict[Name, _Recorded] = {}
-        # This indexes the names of the calls in the job's history, by (task id, call number within the task).
-        self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
-        self._calls: dict[bytes, int] = {}
+        self._call_counts: dict[bytes, int] = {}
+
+        # The following fields index the history. ``_recorded`` has one item for each try of each recorded call.
+        self._recorded: dict[Name, _Recorded] = {}
+        # The key is (task id, ordinal). The ordinal says how often that task had made the same call before.
+        self._name_by_origin: dict[tuple[bytes, int], Name] = {}
         # These two dicts serve as sets of the checksums and of the task ids in the history. A job keeps an instance of
         # this class for each step, and unlike sets, such dicts cost the garbage collector nothing.
-        self._checksums: dict[tuple[int, ...], None] = {}
+        self._recorded_checksums: dict[tuple[int, ...], None] = {}
         self._recorded_tasks: dict[bytes, None] = {}
         for entry in entries:
             name = Name(digest, entry.name, entry.tries, entry.occurrence)
-            self._by_call.setdefault((entry.origin.task, entry.origin.ordinal), name)
+            self._name_by_origin.setdefault((entry.origin.task, entry.origin.ordinal), name)
             # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
             # arguments. So those are the ones to compare.
             outcome = history.find(entry.of_try) or entry
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums, outcome.spelling)
+            # A replay always begins with the first try, even if the history has only a later one.
             self._recorded.setdefault(replace(name, tries=0), self._recorded[name])
             self._recorded_tasks[entry.origin.task] = None
+
+        # The call is *shared* if several tasks make it, counting both the history and this attempt.
         self._all_tasks = self._recorded_tasks.copy()
         self.is_shared = len(self._all_tasks) > 1
+
         # These are the names of the calls in the job's history that have not been replayed yet, by task id.
         self._unclaimed: dict[bytes, deque[Name]] = {}
         for name, recorded in self._recorded.items():
-            self._checksums[recorded.checksums] = None
+            self._recorded_checksums[recorded.checksums] = None
             if not name.tries:
                 self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
 
     def next_origin(self, task: bytes, arguments: bytes) -> CallOrigin:
-        ordinal = self._calls.get(task, 0)
-        self._calls[task] = ordinal + 1
+        ordinal = self._call_counts.get(task, 0)
+        self._call_counts[task] = ordinal + 1
         return CallOrigin(task, arguments, ordinal)
 
     def compare(self, name: Name, identity: CallIdentity) -> Likeness:
@@ -316,32 +342,38 @@ class Namesakes:
         Arguments that differ by more than timestamps and random ids normally count as ``CHANGED`` only if the same task
         makes the call, and all binding checksums agree. Otherwise, the result is ``OTHER``.
         """
-        origin, recorded, spelling = self._recorded[name]
+        origin, recorded_checksums, spelling = self._recorded[name]
         checksums = identity.checksums
         binding = identity.call.binding
-        needs_exact_match = recorded[:1] == EXACT
+        needs_exact_match = recorded_checksums[:1] == EXACT
 
+        # SAME: the arguments have the same hash. Binding checksums must agree too, since they can cover more than the
+        # arguments, such as the key of an actor.
         if origin.arguments == identity.origin.arguments:
-            must_agree = bool(binding and recorded) and not needs_exact_match
-            if not must_agree or agree(recorded, checksums):
+            must_agree = bool(binding and recorded_checksums) and not needs_exact_match
+            if not must_agree or agree(recorded_checksums, checksums):
                 return Likeness.SAME
         # An entry from zmesh 0.6 has no checksums to compare.
-        if not recorded:
+        if not recorded_checksums:
             return Likeness.CHANGED
 
+        # ALIKE: the checksums agree, which ignore timestamps and random ids. The spelling of a call with binding
+        # checksums also ignores the names of temporary files (see ``Step.spelling``).
         has_same_spelling = bool(spelling) and spelling == identity.spelling
         if binding and has_same_spelling and not needs_exact_match:
             return Likeness.ALIKE
-        if agree(recorded, checksums):
+        if agree(recorded_checksums, checksums):
             return Likeness.ALIKE
 
-        may_change = origin.task == identity.origin.task and agree(recorded[:binding], checksums[:binding])
+        # CHANGED or OTHER: the arguments really differ.
+        is_same_task = origin.task == identity.origin.task
+        may_change = is_same_task and agree(recorded_checksums[:binding], checksums[:binding])
         if binding:
             # A prompt may have changed, but not into the prompt of another recorded call.
-            may_change = may_change and checksums not in self._checksums
+            may_change = may_change and checksums not in self._recorded_checksums
         else:
             # If only one task uses an explicit id, a deploy may also have replaced that task.
-            may_change = may_change or len(self._recorded_tasks) == len(self._calls) == 1
+            may_change = may_change or len(self._recorded_tasks) == len(self._call_counts) == 1
         return Likeness.CHANGED if may_change else Likeness.OTHER
 
     def _may_match(self, name: Name, identity: CallIdentity) -> bool:
@@ -357,11 +389,12 @@ class Namesakes:
         self.is_shared = len(self._all_tasks) > 1
 
         # In an ordinary replay, the history has a call with the same task and ordinal.
-        own = self._unclaimed.get(origin.task, ())
-        recorded = self._by_call.get((origin.task, origin.ordinal))
-        if recorded is not None and recorded in own and self._may_match(recorded, identity):
-            return self._claim_if_certain(recorded, identity)
+        unclaimed_of_task = self._unclaimed.get(origin.task, ())
+        same_origin = self._name_by_origin.get((origin.task, origin.ordinal))
+        if same_origin is not None and same_origin in unclaimed_of_task and self._may_match(same_origin, identity):
+            return self._claim_if_certain(same_origin, identity)
 
+        # The call may be the next try of a step that has failed in this attempt.
         for retry in self._retries:
             if retry.is_reserved_for(identity, task_number):
                 self._retries.remove(retry)
@@ -372,13 +405,14 @@ class Namesakes:
         #
         # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
         # call was interrupted, so it must run again.
-        for oldest in own:
+        for oldest in unclaimed_of_task:
             if self._may_match(oldest, identity):
-                was_interrupted = recorded is None and self._recorded[oldest].origin.ordinal >= origin.ordinal
+                was_interrupted = same_origin is None and self._recorded[oldest].origin.ordinal >= origin.ordinal
                 if was_interrupted:
                     break
                 return self._claim_if_certain(oldest, identity)
 
+        # The call is certainly new only if no recorded call is left that it could repeat.
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, identity: CallIdentity) -> Name | None:
@@ -386,15 +420,25 @@ class Namesakes:
         origin = identity.origin
         likeness = self.compare(name, identity)
         has_only_main_task = not origin.task and not self.is_shared
-        is_certain = likeness is Likeness.SAME or has_only_main_task
-        if likeness <= self._last_likeness and not (is_certain or self.is_stable):
-            # The arguments seem to change with each attempt. Accept them unless they match another recorded call,
-            # because returning None leaves the match to ``Driver``, which may first wait for several seconds.
-            is_certain = all(call.origin.arguments != origin.arguments for call in self._recorded.values())
-        return self.claim(name, identity) if is_certain else None
+        if likeness is Likeness.SAME or has_only_main_task:
+            return self.claim(name, identity)
+
+        # The arguments differ. That is suspicious if other calls have had their recorded arguments, or if the previous
+        # call differed less.
+        differs_more_than_before = likeness > self._last_likeness
+        if self.has_stable_arguments or differs_more_than_before:
+            return None
+
+        # The arguments seem to change with each attempt. Accept them unless they match another recorded call, because
+        # returning None leaves the match to ``Driver``, which may first wait for several seconds.
+        has_new_arguments = all(call.origin.arguments != origin.arguments for call in self._recorded.values())
+        return self.claim(name, identity) if has_new_arguments else None
 
     def take_new(self, claimant: CallIdentity | None = None) -> Name:
-        """Return the next name that the history lacks. A ``claimant`` may also get one that has not been replayed."""
+        """Return the next name that the history lacks.
+
+        If a call is passed as ``claimant``, it claims a recorded name instead if an unclaimed one comes first.
+        """
         unclaimed = {} if claimant is None else self.unclaimed()
         while True:
             self._occurrence += 1
@@ -408,7 +452,7 @@ class Namesakes:
         """Assign the recorded ``name`` to a call, and remember how much their arguments differ. Returns ``name``."""
         recorded = self._recorded[name].origin
         likeness = self.compare(name, identity)
-        self.is_stable = self.is_stable or likeness is Likeness.SAME
+        self.has_stable_arguments = self.has_stable_arguments or likeness is Likeness.SAME
         self._last_likeness = likeness if recorded.task == identity.origin.task else Likeness.SAME
         self._unclaimed[recorded.task].remove(name)
         if not self._unclaimed[recorded.task]:

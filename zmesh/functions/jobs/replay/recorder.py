@@ -1,4 +1,19 @@
-"""``Recorder``: creates the history entries of one scope (the body of a job, or of a step)."""
+"""``Recorder``: creates the history entries of one scope (the body of a job, or of a step).
+
+A job's *history* lets a later attempt *replay* the job: run its function again, with the recorded outcomes of its
+*operations*, such as steps and sleeps. ``history.py`` defines the entries. The recorder creates these kinds:
+
+    the entry says that                         created by
+    an operation has a result or an error       entry, put
+    an operation has begun                      note_open, note_start
+    the code has stopped awaiting an operation  note_abandoned
+    timers have expired, or threads finished    note_wakeups
+    the scope was cancelled or unblocked        note_mark
+    the scope has raised, and may be retried    rewind
+
+Entries are ordered by their *position*: the number of the last *turn* (a batch of outcomes that the code has received),
+and the time on the scope's clock.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +70,7 @@ class JobOperation:
     # This is None if there are no arguments to watch.
     changes: StepChanges | None = None
     preview = ""
+    # The start of the operation, as a position in the history and as a wall-clock time.
     began = START
     began_ms = 0
     # This entry holds the operation's outcome, once that is known.
@@ -65,6 +81,7 @@ class JobOperation:
     is_alone = True
     # This is true while the operation counts toward the job's limit of ``MAX_STEPS``.
     is_counted = False
+    # The operation waits on this future until the ``Driver`` resumes it.
     future: asyncio.Future[None]
 
     # If set, this overrides the end time that ``Job.steps`` shows.
@@ -108,17 +125,21 @@ class Recorder:
         self._last_turn, _ = self.history.end
         # These are the failures that the job's code has received so far.
         self._failures: list[tuple[Position, EntryOutcome]] = []
+
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
             rewind = self._marker_entry(EntryOutcome.REWOUND, self.history.cancelled_at)
             self.history = ScopeHistory([*entries, rewind])
             self._journal.add(self._journal.put(rewind))
+
+        # ``calls`` finds the recorded outcome of each call, including those that an older zmesh has stored.
         legacy = LegacyScope(self.id, entries, self._journal.legacy, self._journal.prefix, self._journal.keys)
-        self.calls = CallHistory(Names(self._key()), entries, self.history, legacy, tasks)
+        self.calls = CallHistory(Names(self._naming_seed()), entries, self.history, legacy, tasks)
         if step is None:
+            # Unlike a step, the job's body runs only once per attempt, so the journal need not keep its entries.
             self._journal.forget(self.id)
 
-    def _key(self) -> str:
+    def _naming_seed(self) -> str:
         """Return the string from which the names in this scope are derived, including idempotency keys and child ids.
 
         Do not change its format: those must stay the same when zmesh is upgraded while a job is running.
@@ -137,6 +158,8 @@ class Recorder:
         self._last_turn += 1
         return self._last_turn
 
+    # -- creating entries ----------------------------------------------------------------------------------------------
+
     def entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
         """Create the entry for an operation's outcome, and raise the job's storage format if the entry needs that."""
         runtime = self._attempt.runtime
@@ -145,21 +168,24 @@ class Recorder:
         step = JobStep(title, str(operation.kind), runtime.node_id, operation.began_ms, ended_ms, operation.preview)
         label = encodable(operation.label[:MAX_LABEL_CHARS])
         identity = operation.identity
-        # Overlapping operations must be replayed in their recorded order. That needs storage format 5.
+
+        # Keep older workers from running a job that they would replay wrongly. Before format 5, they know neither the
+        # order of overlapping operations nor the new keys. Before format 6, they cannot tell which task made a call.
         if not operation.is_alone or (operation.kind in LISTED and not has_legacy_key(identity)):
             self._attempt.claim.require_format_5()
         if self.calls.is_shared(identity):
             self._journal.require_format_6()
+
         return Entry(
             step,
             data,
             outcome,
-            identity.name.text,
-            identity.name.tries,
-            identity.alias,
-            self.id,
-            label,
-            operation.began,
+            name=identity.name.text,
+            tries=identity.name.tries,
+            alias=identity.alias,
+            scope=self.id,
+            label=label,
+            began=operation.began,
             changes=b"" if operation.changes is None else operation.changes.data,
             spelling=identity.spelling,
             digest=identity.name.digest,
@@ -171,6 +197,7 @@ class Recorder:
 
     def _marker_entry(self, outcome: EntryOutcome, began: Position) -> Entry:
         """Create a history entry for an event of the whole job or step, such as a cancellation."""
+        # A marker gets a turn of its own, after everything that is in the history.
         _, history_end_us = self.history.end
         ended = self.next_turn(), max(history_end_us, self.clock.now()) + 1
         runtime = self._attempt.runtime
@@ -184,6 +211,8 @@ class Recorder:
         self.note_wakeups()
         self.has_entries = True
         return self._journal.put(entry)
+
+    # -- recording events ----------------------------------------------------------------------------------------------
 
     def note_wakeups(self) -> bool:
         """Queue a history entry for newly expired timers and finished threads. Returns False if there are none."""
@@ -200,7 +229,7 @@ class Recorder:
         self._journal.add_barrier(self.put(entry))
         return True
 
-    def announce_soon(self) -> None:
+    def store_step_name_soon(self) -> None:
         """If this scope belongs to a step, store the step's name in the job's history without delay.
 
         Idempotency keys are derived from that name, so later attempts must reuse it even if the job's code has changed.
@@ -247,6 +276,7 @@ class Recorder:
     def discard(self, operation: JobOperation) -> None:
         """Handle an operation without a result: mark what it has emitted as superseded, and undo ``count``."""
         self._attempt.output.supersede_step(operation.scope_id)
+        # A sleep stays counted, because ``Job.steps`` lists it from the moment it begins.
         if operation.is_counted and not (operation.opened and operation.opened.is_listed):
             self._journal.steps -= 1
             operation.is_counted = False
@@ -275,6 +305,8 @@ class Recorder:
         self.clock.move_to(ended_us)
         self._journal.add_barrier(self.put(mark))
 
+    # -- choosing where a retry resumes --------------------------------------------------------------------------------
+
     def note_failure(
         self, operation: JobOperation, error: BaseException, position: Position, outcome: EntryOutcome
     ) -> None:
@@ -283,7 +315,8 @@ class Recorder:
         if operation.kind is OperationKind.STEP:
             self.calls.give_back(operation.identity)
         self._failures.append((position, outcome))
-        vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
+        positions_by_scope = vars(error).setdefault(SEEN_AT, {})
+        positions_by_scope.setdefault(self.id, position)
 
     def rewind(self, error: BaseException) -> bool:
         """Record that the job or step has raised ``error``, and choose where in the history a retry resumes.
@@ -298,15 +331,27 @@ class Recorder:
         Returns whether a retry is safe. A retry is unsafe if it would repeat a step that succeeded, but whose result
         could not be stored.
         """
-        # An HTTP client raises an exception of its own for a failed response, so ``step_transport`` marks the request.
-        carriers: list[object] = []
-        for cause in causes_of(error):
-            carriers += [cause, vars(cause).get("request"), vars(cause).get("_request")]
-        causes = [getattr_static(carrier, SEEN_AT, {}).get(self.id, NEVER) for carrier in carriers]
-        unhandled = [position for position, _ in self._failures if position > self.history.progress]
-        point = min(causes + unhandled)
+        cause_positions = self._positions_of_causes(error)
+        since_last_success = [position for position, _ in self._failures if position > self.history.progress]
+        resume_at = min(cause_positions + since_last_success)
+
         # Discard the timer and thread events that have not been saved yet. A retry would not replay them.
         self.clock.log = None
         if self.has_entries:
-            self._journal.add(self.put(self._marker_entry(EntryOutcome.REWOUND, point)))
-        return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)
+            self._journal.add(self.put(self._marker_entry(EntryOutcome.REWOUND, resume_at)))
+
+        repeated_outcomes = [outcome for position, outcome in self._failures if position >= resume_at]
+        return EntryOutcome.UNSTORABLE not in repeated_outcomes
+
+    def _positions_of_causes(self, error: BaseException) -> list[Position]:
+        """Return the positions that ``note_failure`` has left in an exception chain, with ``NEVER`` for missing ones.
+
+        An HTTP client raises an exception of its own for a failed response. ``step_transport`` therefore leaves the
+        position on the request, to which that exception refers.
+        """
+        positions: list[Position] = []
+        for cause in causes_of(error):
+            for marked in (cause, vars(cause).get("request"), vars(cause).get("_request")):
+                positions_by_scope = getattr_static(marked, SEEN_AT, {})
+                positions.append(positions_by_scope.get(self.id, NEVER))
+        return positions

@@ -1,4 +1,17 @@
-"""``Scope``: runs or replays the operations (steps, sleeps and so on) that one job or step starts."""
+"""``Scope``: runs or replays the operations (steps, sleeps and so on) that one job or step starts.
+
+A job resumes after a crash by *replay*: its function runs again from the top, and each operation that is in the job's
+*history* returns its recorded outcome. Each ``await context.step(...)`` takes this path:
+
+1. ``start`` gives the operation a name that is the same in every attempt.
+2. ``_find`` looks that name up in the history.
+3. ``_replay`` decodes the recorded outcome, and waits until the ``Driver`` delivers it in the recorded order.
+4. If there is no such outcome, ``_perform`` runs the operation, and waits until the ``Driver`` has stored the outcome.
+5. If the job's code stops waiting at any point, as after a timeout, ``_abandon`` records that.
+
+``_run`` ties the last four together. If the history cannot be replayed safely, the job is *blocked*: it stops until its
+code is rolled back, or an operator lets it continue.
+"""
 
 from __future__ import annotations
 
@@ -125,21 +138,23 @@ class Scope:
         else:
             self._slot.release()
 
-    def next_key(self, identity: bytes) -> str:
-        """Return a new id that a replay can reproduce, such as the id of a child job.
+    # -- ids and keys that are the same in every attempt ---------------------------------------------------------------
+
+    def next_child_id(self, identity: bytes) -> str:
+        """Return a new id for a child job, which a replay can reproduce.
 
         The id is a hash of this scope's key, ``identity``, and the number of earlier calls with the same ``identity``.
         The id is not recorded, so a replay must make those calls in the same order.
         """
         self._set_up()
-        self._lifecycle.call_on_loop(self._recorder.announce_soon)
+        self._lifecycle.call_on_loop(self._recorder.store_step_name_soon)
         with self._lock:
             return self._calls.names.take(identity).text
 
     def child_id(self, identity: bytes, operation: Work) -> str | None:
         """Return a reproducible id for a child that several tasks spawn alike, or None if only one task does.
 
-        Those tasks may spawn in another order on replay. Unlike ``next_key``, this does not depend on that order.
+        Those tasks may spawn in another order on replay. Unlike ``next_child_id``, this does not depend on that order.
         """
         if not self._calls.is_shared(operation.identity):
             return None
@@ -165,6 +180,8 @@ class Scope:
     def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()
         return task if task is not None and task.tree is self._tasks else self._main
+
+    # -- the scope's history -------------------------------------------------------------------------------------------
 
     def note_open(self, operation: Work, data: bytes) -> None:
         """Queue a write of an unfinished operation's progress (``data``), so that the next attempt can resume it.
@@ -193,6 +210,7 @@ class Scope:
         return bool(history.required) or any(event.action is Action.DELIVER for event in history.events.copy())
 
     def notice_cancel(self) -> None:
+        """Wake the driver, which passes the job's cancellation to the code once the replay has ended."""
         self._set_up()
         self._driver.wake()
 
@@ -219,16 +237,21 @@ class Scope:
         task.awaited_operations += 1
         try:
             if operation.arguments and operation.step is not None:
-                operation.step.fix_arguments()
-            entry = await self._find(operation)
+                operation.step.copy_changed_arguments()
+            recorded = await self._find(operation)
+            # Watch for changes to the arguments, including those of timed-out steps whose threads may still be running.
             if operation.arguments or self.objects.abandoned:
                 operation.changes = self._watch_arguments(operation)
             operation.began = self._recorder.position()
 
-            # A replayed operation gets its ``entry`` from the history. If it has none afterwards, it must run.
-            is_new = entry is None and operation.opened is None and not self._driver.must_hold(operation)
-            value: Any = None if is_new else await self._replay(operation, entry)
-            if operation.entry is None:
+            # Even an operation without a recorded outcome goes through ``_replay`` if it was interrupted, or if it must
+            # wait for the end of the replay. ``value`` becomes either the result or the exception.
+            may_run_at_once = (
+                recorded is None and operation.opened is None and not self._driver.must_postpone(operation)
+            )
+            value: Any = None if may_run_at_once else await self._replay(operation, recorded)
+            was_replayed = operation.entry is not None
+            if not was_replayed:
                 value = await self._perform(operation)
             elif operation.changes is not None:
                 operation.changes.restore(operation.entry)
@@ -254,7 +277,10 @@ class Scope:
             del value
 
     def _watch_arguments(self, operation: Work) -> StepChanges:
+        """Take snapshots of the arguments, so that a replay can repeat the changes that the step makes to them."""
+        # Only a step with an id can have arguments that are not serializable, such as API clients.
         has_id = operation.step is not None and operation.step.id is not None
+        # If that id comes from the user, and not from ``as_step``, large arguments are tracked only in part.
         is_limited = operation.step is not None and operation.step.has_chosen_id
         watch = ArgumentWatch(
             self.objects,
@@ -284,30 +310,19 @@ class Scope:
         """Complete the operation's identity, and return the history entry that has its outcome, or None."""
         if not operation.identity.name.text:
             # The operation could match several recorded calls. Wait until ``Driver`` has chosen one, or none.
-            self._driver.hold(operation)
+            self._driver.postpone(operation)
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
         operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
 
-        # An earlier try finished after the job had stopped waiting. Treat the operation as new, but let it reuse that
-        # result if the arguments are the same, and the earlier try did not modify them.
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
-            operation.is_counted = True
-            if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:
-                operation.late_result = entry.data
+            self._reuse_late_result(operation, entry)
             return None
 
         # An approximate match may have given this call's recorded outcome to an earlier call.
         misdelivered = self._calls.find_misdelivered(operation.identity, entry) if operation.call.binding else None
         if misdelivered is not None:
-            # Store the mark first, so that the next attempt does not give the entry to the wrong call again.
-            self._journal.add(self._journal.put(misdelivered))
-            await self._journal.flush_shielded()
-            self._lifecycle.block(
-                f"the replay gave the recorded outcome of the step {operation.label} to an earlier call with other "
-                "arguments, which it took for a new random id or a changed prompt. The calls come in another order "
-                "than before: record the model's replies, or unblock the job to give each call its own outcome"
-            )
+            await self._block_for_misdelivery(operation, misdelivered)
             raise asyncio.CancelledError
 
         # Older versions store a sleep's result as soon as it begins. Such a sleep must continue until its end.
@@ -315,6 +330,28 @@ class Scope:
             operation.opened = entry
             return None
         return entry
+
+    def _reuse_late_result(self, operation: Work, late: Entry) -> None:
+        """Prepare the next try of a step whose earlier try finished after the job had stopped waiting for it.
+
+        The new try is recorded like any new operation. But it returns the late result instead of running, if the
+        arguments are the same and the earlier try did not modify them.
+        """
+        # The late result already counts toward the job's limit of steps.
+        operation.is_counted = True
+        has_same_arguments = late.origin.arguments == operation.identity.origin.arguments
+        if has_same_arguments and not late.changes:
+            operation.late_result = late.data
+
+    async def _block_for_misdelivery(self, operation: Work, misdelivered: Entry) -> None:
+        # The entry is now marked as needing an exact match. Store that first, so that the mistake is not repeated.
+        self._journal.add(self._journal.put(misdelivered))
+        await self._journal.flush_shielded()
+        self._lifecycle.block(
+            f"the replay gave the recorded outcome of the step {operation.label} to an earlier call with other "
+            "arguments, which it took for a new random id or a changed prompt. The calls come in another order "
+            "than before: record the model's replies, or unblock the job to give each call its own outcome"
+        )
 
     async def _replay(self, operation: Work, entry: Entry | None) -> Any:
         """Return the outcome that ``entry`` records. If the operation must run instead, its ``entry`` stays None."""
@@ -331,6 +368,7 @@ class Scope:
                 f"the current code cannot read what was recorded for {describe(operation.kind, operation.label)}: "
                 f"{error}. Roll the code back, or unblock the job, which then repeats it"
             )
+            # An operator has unblocked the job, so discard the unreadable outcome, and run the operation again.
             if entry is not None:
                 self._driver.consume(entry)
             entry = None
@@ -385,6 +423,8 @@ class Scope:
         operation.entry = self._recorder.entry(operation, outcome, data)
         self._driver.finished.append((operation, operation.entry))
         await self._driver.park(operation)
+
+        # A concurrent step may have changed a shared argument while the entry was being stored.
         updated = None if changes is None else changes.update(operation.entry)
         if updated is not None:
             self._journal.add_barrier(self._recorder.put(updated))
@@ -436,6 +476,7 @@ class Scope:
         position = self._recorder.position()
         was_replayed = self._driver.forget(operation)
         if was_replayed:
+            # If the original run abandoned the operation too, the replay has now reproduced that entry.
             if entry is not None and entry.outcome is EntryOutcome.ABANDONED:
                 self._driver.consume(entry)
                 position = entry.ended

@@ -160,7 +160,7 @@ class WorkerSupervisor:
 
     def nodes_changed(self) -> None:
         for worker in self._workers.values():
-            worker.prune_dead_workers()
+            worker.on_membership_change()
 
     @property
     def unfinished(self) -> int:

@@ -10,6 +10,9 @@ A job passes through this module as follows:
 
 The worker reports two special cases to the dispatcher. A job is *deferred* while an earlier attempt of it still runs on
 this node. A job is *dropped* if the store may assign it to this worker, although the worker is not running it.
+
+A function can have two mesh-wide *limits*. Under a rate limit, each start needs a *permit*. Under a limit per
+concurrency key, each running attempt has a *hold* in the store. ``HeldLimits`` acquires and releases both.
 """
 
 from __future__ import annotations
@@ -122,12 +125,12 @@ class Worker:
         # These attempts have ended, but their tasks or threads may still be running.
         self._closing: dict[asyncio.Task[None], Execution] = {}
         # These updates from the dispatcher have arrived before the store's reply to the claim.
-        self._early_states: dict[str, ClaimState] = {}
+        self._updates_during_claim: dict[str, ClaimState] = {}
         # Updates of these jobs may have been missed, so their claims must be read from the store.
         self._unverified: dict[str, None] = {}
         self._must_verify = asyncio.Event()
 
-        self._history = self._runtime.history.series(self._store.function, "jobs")
+        self._statistics = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # This is when the latest claim began.
 
         # This future gets the first store error of any job's task, which ends ``run``.
@@ -137,7 +140,7 @@ class Worker:
         self._lease_lost = asyncio.Event()
         self._is_leaving = False  # The worker claims no more jobs.
         self._has_left = False  # The worker does not register again.
-        self._prune_timer: asyncio.TimerHandle | None = None
+        self._recheck_timer: asyncio.TimerHandle | None = None
 
     @property
     def unfinished(self) -> int:
@@ -185,6 +188,7 @@ class Worker:
                 # If the claim still reaches the store, the job becomes free when the lease ends.
                 task.cancel()
 
+        # This view is live: after each ``await`` below, it has only the executions that have not ended yet.
         executions = self._executions.values()
         has_threads = any(execution.slot.has_busy_threads for execution in executions)
         must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
@@ -240,8 +244,8 @@ class Worker:
         for task in self._job_tasks.values():
             if not task.cancelling():
                 task.cancel()
-        if self._prune_timer is not None:
-            self._prune_timer.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
         if self._lease:
             self._strong.held_leases.end_soon(self._lease)
 
@@ -300,18 +304,23 @@ class Worker:
         is_current_incarnation = self._name.startswith(f"{self._processes.own()} ")
         return is_current_incarnation and not self._has_left
 
-    def prune_dead_workers(self) -> None:
-        """Revoke the leases of workers that are gone. Call this when nodes, the policy or the health have changed."""
+    def on_membership_change(self) -> None:
+        """React to a change of the nodes, the workers, the access policy or this worker's health."""
+        # This worker may just have become able to claim jobs.
         self._client.refill()
+        self._revoke_dead_workers()
+
+    def _revoke_dead_workers(self) -> None:
+        """Revoke the leases of workers that are gone, which frees their jobs. Check again later if in doubt."""
         now = self._loop.time()
         grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
-        if self._prune_timer is not None:
-            self._prune_timer.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
 
         # Only the first few living workers, in the order of their names, revoke leases.
         earlier_processes = (name.rpartition(" ")[0] for name in self._workers if name < self._name)
         if self._processes.are_enough_up(earlier_processes) or self._is_leaving:
-            self._prune_timer = None
+            self._recheck_timer = None
             return
 
         is_undecided = False
@@ -329,7 +338,7 @@ class Worker:
                 self._strong.held_leases.end_soon(worker.lease)
             else:
                 is_undecided = True
-        self._prune_timer = self._loop.call_later(grace_s, self.prune_dead_workers) if is_undecided else None
+        self._recheck_timer = self._loop.call_later(grace_s, self.on_membership_change) if is_undecided else None
 
     async def _load_registrations(self) -> None:
         """Read the registrations, because the watch has just started or has missed changes."""
@@ -345,7 +354,7 @@ class Worker:
                 self._election.update(entry)
             elif entry.key.startswith(self._keys.worker):
                 self._apply_worker(entry.key.removeprefix(self._keys.worker), entry)
-        self.prune_dead_workers()
+        self.on_membership_change()
 
     def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
@@ -392,7 +401,7 @@ class Worker:
             self._take_offer(offer)
         self._client.refill()
 
-        self._history.set_queued(message.queued)
+        self._statistics.set_queued(message.queued)
         if message.interval != before.interval or is_first_update:
             self._watchdog.update_interval(message.interval)
         self._watchdog.note_activity()
@@ -429,9 +438,9 @@ class Worker:
         if execution is None:
             if job_id in self._job_tasks:
                 # The claim is still in flight. Keep the newest update for ``_claim_and_run``.
-                known = self._early_states.get(job_id)
+                known = self._updates_during_claim.get(job_id)
                 if known is None or state.revision >= known.revision:
-                    self._early_states[job_id] = state
+                    self._updates_during_claim[job_id] = state
             elif job_id in self._client.dropped:
                 is_newer = state.revision > self._client.dropped[job_id]
                 if is_newer and state.worker != self._name:
@@ -461,18 +470,18 @@ class Worker:
         """Claim and run a job in a task of its own, or give the offer back."""
         job_id = offer.job_id
         record = read_record(offer.record)
-        earlier = self._shared.attempts.get((self._store.function, job_id))
-        if earlier is not None:
+        has_earlier_attempt = (self._store.function, job_id) in self._shared.attempts
+        if has_earlier_attempt:
             self._defer(job_id)
 
         # If an earlier attempt has computed the concurrency key that the dispatcher lacks, return the offer with that
         # key. The dispatcher then offers the job again once the key is below its limit.
         lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
-        key = record.computed_key if record is not None and lacks_key else ""
-        must_wait = bool(key) or earlier is not None
-        if record is None or must_wait:
-            self._client.give_back(job_id, key)
+        key_for_dispatcher = record.computed_key if record is not None and lacks_key else ""
+        if record is None or key_for_dispatcher or has_earlier_attempt:
+            self._client.give_back(job_id, key_for_dispatcher)
             return
+
         has_slot = self._client.take_slot() if self._may_claim() else False
         if not has_slot:
             self._client.give_back(job_id)
@@ -491,8 +500,8 @@ class Worker:
 
         task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
-        was_own = record.worker == self._name
-        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, was_own))
+        was_assigned_here = record.worker == self._name
+        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, was_assigned_here))
 
     def _defer(self, job_id: str) -> None:
         """Ask not to be offered a job until its earlier attempt here has ended, since a thread cannot be stopped."""
@@ -507,6 +516,8 @@ class Worker:
         del self._client.deferred[job_id]
         self._client.ask_soon()
 
+    # -- after a job's task has ended ----------------------------------------------------------------------------------
+
     def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         """Let the job run on this node again. ``closing`` is the task that has waited for the attempt's end, if any."""
         ended = self._shared.attempts.pop((self._store.function, job_id))
@@ -516,15 +527,16 @@ class Worker:
         if execution is None or not execution.slot.has_busy_threads:
             self._limits.release_hold(job_id)
 
-    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_own: bool, _task: object) -> None:
+    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_assigned_here: bool, _task: object) -> None:
         """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded.
 
-        ``was_own`` says that the job was already assigned to this worker when it was offered.
+        ``was_assigned_here`` says that the job was already assigned to this worker when it was offered.
         """
         del self._job_tasks[job_id]
-        self._early_states.pop(job_id, None)
+        self._updates_during_claim.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
 
+        # A claim that has certainly not reached the store has acquired no limits, so there are none to release.
         claim.release_isolation()
         if not claim.may_be_written:
             self._limits.forget(job_id)
@@ -541,24 +553,37 @@ class Worker:
         if execution is None or not may_still_run:
             self._end_attempt(job_id)
         else:
-            closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
-            self._closing[closing] = execution
-            closing.add_done_callback(partial(self._end_attempt, job_id))
-            if has_threads and self._context.settings.key_limit is not None:
-                self._defer(job_id)  # The dispatcher then says whether jobs wait for the key.
+            self._end_attempt_later(execution, has_threads=has_threads)
         self._interrupted.discard(job_id)
         self._client.refill()
 
         # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
         # Report such a job as dropped, so that the dispatcher offers it again.
-        may_have_claimed = was_own or claim.may_be_written
-        may_be_claimed = may_have_claimed if execution is None else not execution.claim.is_settled
-        if may_be_claimed and not self._is_leaving:
-            self._client.dropped[job_id] = claim.revision
-            self._client.ask_soon()
-            self._verify_claims_soon([job_id])
+        if execution is None:
+            may_still_own_job = was_assigned_here or claim.may_be_written
+        else:
+            # A claim is settled once the store has the attempt's outcome, or another worker has taken the job.
+            may_still_own_job = not execution.claim.is_settled
+        if may_still_own_job and not self._is_leaving:
+            self._report_dropped(job_id, claim.revision)
+
         if claim.is_held_elsewhere:
             self._loop.call_later(WATCH_LAG_S, self._client.give_back, job_id)
+
+    def _end_attempt_later(self, execution: Execution, *, has_threads: bool) -> None:
+        """Call ``_end_attempt`` when the attempt's remaining tasks and threads have ended."""
+        closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
+        self._closing[closing] = execution
+        closing.add_done_callback(partial(self._end_attempt, execution.job_id))
+        # The threads still use the job's concurrency key. For a deferred job, the dispatcher reports whether other jobs
+        # are waiting for that key, which lets this worker notice that it stalls the queue.
+        if has_threads and self._context.settings.key_limit is not None:
+            self._defer(execution.job_id)
+
+    def _report_dropped(self, job_id: str, revision: int) -> None:
+        self._client.dropped[job_id] = revision
+        self._client.ask_soon()
+        self._verify_claims_soon([job_id])
 
     async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
         try:
@@ -568,8 +593,8 @@ class Worker:
             execution = Execution(self._context, job_id, record, claim.revision, claim.release_isolation)
             self._executions[job_id] = execution
             self._client.known_revision = execution.claim.revision
-            if job_id in self._early_states:
-                self._check_claim(job_id, self._early_states[job_id])
+            if job_id in self._updates_during_claim:
+                self._check_claim(job_id, self._updates_during_claim[job_id])
             data = await claim.read_data()
             if not execution.is_stopped:
                 await self._run(execution, claim, data)

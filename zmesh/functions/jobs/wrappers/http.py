@@ -144,8 +144,13 @@ class RecordedResponse(NamedTuple):
         """Return the headers and the body. Raises ``Refused``."""
         headers = [(name, value) for name, value in self.headers if name != ENCRYPTED_HEADER]
         data = dict(self.headers).get(ENCRYPTED_HEADER)
-        hidden, body = ([], None) if data is None else msgpack.decode(sealer.decrypt_as_member(data))
-        return headers + hidden, zlib.decompress(body or self.compressed_body or b"")
+        compressed_body = self.compressed_body
+        if data is not None:
+            hidden_headers, hidden_body = msgpack.decode(sealer.decrypt_as_member(data))
+            headers += hidden_headers
+            if hidden_body:
+                compressed_body = hidden_body
+        return headers, zlib.decompress(compressed_body or b"")
 
 
 class FailedResponse(LargeError):
@@ -182,6 +187,12 @@ class _ResponseStream:
 
     The step has its own task, because the client reads a stream while the step runs. The stream does not end or close
     until the step is recorded, so the job never acts on a complete reply that a crash could still lose.
+
+    The step and the client communicate through a queue, which is filled in one of three ways:
+
+    - An ordinary response: ``_send`` reads all of it, the job records it, and then ``_on_outcome`` queues it.
+    - A *live* stream of events: ``_receive`` queues each chunk at once, and ``_on_outcome`` queues only the rest.
+    - A replay: ``_send`` never runs, and ``_on_outcome`` queues the recorded response.
     """
 
     def __init__(self, caller: JobScope, step_id: str, transport: Any, request: Any) -> None:
@@ -190,20 +201,24 @@ class _ResponseStream:
         self._transport = transport
         self._request = request
         # The first part is the status with the headers. Chunks follow, and then None.
-        self._parts: asyncio.Queue[Any] = asyncio.Queue()
+        self._for_client: asyncio.Queue[Any] = asyncio.Queue()
         # This is true if the client gets the chunks as they arrive, before the step is recorded.
         self._is_live = False
         # The client and the history get the body as it was sent. A decoded copy is searched for events and credentials.
-        self._body = bytearray()
-        self._decoded = bytearray()
-        # The client has already been given this much of ``_body``.
+        self._raw_body = bytearray()
+        self._decoded_body = bytearray()
+        # The client has already been given this much of ``_raw_body``.
         self._passed_bytes = 0
-        # While the body is being read, this is a timeout without a deadline. ``_stop_reading`` sets one.
-        self._reading: asyncio.Timeout | None = None
+        # This timeout serves as a cancel scope around the reading of the body. It has no deadline until
+        # ``_stop_reading`` sets one, which ends the read without cancelling the step.
+        self._read_timeout: asyncio.Timeout | None = None
+        # The client gets this error after the last chunk.
         self._error: BaseException | None = None
         step = RequestStep(self._send, request, step_id)
         self._task = asyncio.create_task(caller.execution.step(step))
         self._task.add_done_callback(self._on_outcome)
+
+    # -- the step's side -----------------------------------------------------------------------------------------------
 
     async def _send(self, _digest: bytes) -> RecordedResponse:
         """Send the request, and return the response to record. This method is the step's function.
@@ -216,21 +231,21 @@ class _ResponseStream:
         async with aclosing(response):
             self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
             if self._is_live:
-                self._parts.put_nowait((response.status_code, response.headers.raw))
+                self._for_client.put_nowait((response.status_code, response.headers.raw))
 
             # A second response object lets httpx undo the ``Content-Encoding``, while ``_receive`` keeps the raw bytes.
             decoder = type(response)(200, headers=response.headers, content=self._receive(response))
             try:
-                async with asyncio.timeout(None) as self._reading:
+                async with asyncio.timeout(None) as self._read_timeout:
                     async for data in decoder.aiter_bytes():
-                        self._decoded += data
+                        self._decoded_body += data
             except Exception as error:
-                # If ``_stop_reading`` has set the timeout, the read was ended on purpose and has not failed.
-                if self._reading is None or self._reading.when() is None:
+                was_stopped_on_purpose = self._read_timeout is not None and self._read_timeout.when() is not None
+                if not was_stopped_on_purpose:
                     raise self._failure(response) from error
             finally:
-                self._reading = None
-        if response.is_error or (self._is_live and _reports_error(self._decoded)):
+                self._read_timeout = None
+        if response.is_error or (self._is_live and _reports_error(self._decoded_body)):
             raise self._failure(response)
         return self._record(response)
 
@@ -238,57 +253,72 @@ class _ResponseStream:
         """Yield the chunks for decoding. Those of a live stream then go to the client, except for the last event."""
         searched_bytes = 0
         async for chunk in response.stream:
-            self._body += chunk
+            self._raw_body += chunk
             yield chunk
             if not self._is_live:
                 continue
-            # The search begins a little before the new data, because the event may span two chunks.
-            if LAST_EVENT.search(self._decoded, searched_bytes - len(LAST_EVENT.pattern)):
+            # During the ``yield``, ``_send`` has appended the decoded chunk to ``_decoded_body``. The search begins a
+            # little before that chunk, because the event may span two chunks.
+            if LAST_EVENT.search(self._decoded_body, searched_bytes - len(LAST_EVENT.pattern)):
                 self._stop_reading(END_OF_BODY_S)
             else:
-                self._parts.put_nowait(chunk)
-                self._passed_bytes = len(self._body)
-                searched_bytes = len(self._decoded)
+                self._for_client.put_nowait(chunk)
+                self._passed_bytes = len(self._raw_body)
+                searched_bytes = len(self._decoded_body)
 
     def _record(self, response: Any) -> RecordedResponse:
-        is_secret = self._attempt.credentials.may_be_in_response(self._request, response.headers.raw, self._decoded)
-        recorded = RecordedResponse(response.status_code, response.headers.raw, zlib.compress(self._body))
+        is_secret = self._attempt.credentials.may_be_in_response(
+            self._request, response.headers.raw, self._decoded_body
+        )
+        recorded = RecordedResponse(response.status_code, response.headers.raw, zlib.compress(self._raw_body))
         return recorded.encrypted(self._sealer, only_cookies=not is_secret)
 
     def _failure(self, response: Any) -> FailedResponse:
         recorded = self._record(response)
-        return FailedResponse(*recorded) if recorded.compressed_body else EncryptedFailure(*recorded)
+        is_fully_encrypted = not recorded.compressed_body
+        return EncryptedFailure(*recorded) if is_fully_encrypted else FailedResponse(*recorded)
 
     def _stop_reading(self, after_s: float) -> None:
-        if self._reading is not None and self._reading.when() is None:
-            self._reading.reschedule(asyncio.get_running_loop().time() + after_s)
+        if self._read_timeout is not None and self._read_timeout.when() is None:
+            self._read_timeout.reschedule(asyncio.get_running_loop().time() + after_s)
 
     def _on_outcome(self, task: asyncio.Task[RecordedResponse]) -> None:
         """Pass the step's response or error to the client, except for the part that was already streamed live."""
-        self._error = asyncio.CancelledError() if task.cancelled() else task.exception()
-        recorded = task.result() if self._error is None else None
-        if isinstance(self._error, FailedResponse):
+        step_error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        recorded: RecordedResponse | None = None
+        if step_error is None:
+            recorded = task.result()
+        elif isinstance(step_error, FailedResponse):
             # The client gets a failed response like any other, followed by the error of a broken stream, if any.
-            recorded = RecordedResponse(*self._error.args)
-            self._error = self._error.__cause__
+            recorded = RecordedResponse(*step_error.args)
+            self._error = step_error.__cause__
+        else:
+            self._error = step_error
+
         try:
             if recorded is not None:
                 headers, body = recorded.decrypted(self._sealer)
-                secret_body = b"" if recorded.compressed_body else body
+                # Note the credentials in the response, so that they are masked in the job's logs and errors.
+                is_fully_encrypted = not recorded.compressed_body
+                secret_body = body if is_fully_encrypted else b""
                 self._attempt.credentials.note_response(self._request, headers, secret_body)
                 if not self._is_live:
-                    self._parts.put_nowait((recorded.status, headers))
-                self._parts.put_nowait(body[self._passed_bytes :])
+                    self._for_client.put_nowait((recorded.status, headers))
+                self._for_client.put_nowait(body[self._passed_bytes :])
         except UnrecordedValue as error:
+            # The replayed ``FailedResponse`` lacks a part, such as a body that was too large to record.
             self._error = error
         except Refused as error:
             self._attempt.lifecycle.block(f"cannot decrypt the response of {self._request.url.host}: {error}")
             self._error = asyncio.CancelledError()
-        self._parts.put_nowait(None)
+        self._for_client.put_nowait(None)
+
+    # -- the client's side ---------------------------------------------------------------------------------------------
 
     async def next_part(self) -> Any:
+        """Return ``(status, headers)`` at first, then each chunk of the body, and finally None."""
         try:
-            part = await self._parts.get()
+            part = await self._for_client.get()
         except asyncio.CancelledError:
             self._task.cancel()
             raise

@@ -3,8 +3,14 @@
 A *baseline* is a shallow snapshot of one object. An argument gets a baseline for each object that is nested in it.
 
 For a step with an explicit id, the cost is limited, however large the arguments are. An argument that exceeds
-``MAX_OBJECTS`` or ``MAX_ITEMS`` is tracked only in part. A replay can restore changes to its outer objects. The rest is
-only *sampled*: a change in the sample is detected, but cannot be restored.
+``MAX_OBJECTS`` or ``MAX_ITEMS`` is tracked only in part. Two techniques then stand in for full snapshots:
+
+- Of a collection with too many items, the baseline has only the size and a *sample* of the items. If the sample is
+  unchanged later, the step is assumed to have at most appended items, which a replay can restore.
+- Of too many nested objects, only some get a baseline. The most important ones can be restored. The others are
+  *sentinels*: a change to one shows that untracked objects have probably changed too, which a replay cannot restore.
+
+For example, a list of a million dicts gets a sample of about 64 items, and the dicts in that sample become sentinels.
 """
 
 from __future__ import annotations
@@ -13,7 +19,7 @@ from collections import deque
 from collections.abc import Iterator
 from heapq import heappop, heappush
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmesh.serialization.recording.contents import (
     ABSENT,
@@ -34,7 +40,7 @@ BYTES_PER_ITEM: Final = 32
 # A larger argument gets these lower limits, because steps usually only read such an argument.
 PARTIAL_OBJECTS: Final = 500
 PARTIAL_ITEMS: Final = 25_000
-# Of an argument that exceeds ``PARTIAL_OBJECTS``, only this many objects are restored. The others serve as a sample.
+# Of an argument that exceeds ``PARTIAL_OBJECTS``, only this many objects are restored. The others are sentinels.
 RESTORED_OBJECTS: Final = 50
 # A collection that exceeds ``PARTIAL_ITEMS`` is compared by its size and by a sample of this many items.
 SAMPLE_ITEMS: Final = 64
@@ -50,6 +56,7 @@ class Baseline:
     def __init__(self, value: Any, contents: Contents | None = None) -> None:
         """Without ``contents``, the snapshot has only a sample until ``load`` is called."""
         self.value = value
+        # While this is false, ``contents`` is only a sample, and ``_size`` is the collection's original size.
         self.is_complete = contents is not None
         self._size = 0 if self.is_complete else _size_of(value)
         self.contents = _sample_of(value, self._size) if contents is None else contents
@@ -63,6 +70,7 @@ class Baseline:
         self.watches: dict[Any, None] = {}
 
     def may_have_changed(self) -> bool:
+        """Whether a full comparison is needed. Only a sampled collection can be ruled out without one."""
         return self.is_complete or _size_of(self.value) != self._size or not self._has_same_sample()
 
     def _has_same_sample(self) -> bool:
@@ -99,7 +107,9 @@ def _sample_of(value: Any, size: int) -> Contents:
     Another thread may be changing the collection, so the items are copied by one built-in call, not in a Python loop.
     """
     if isinstance(value, list | tuple | bytearray):
-        spread = slice(size - 1, None, -(size // SAMPLE_ITEMS + 1))
+        # Take evenly spaced items, going backwards from the last one.
+        stride = size // SAMPLE_ITEMS + 1
+        spread = slice(size - 1, None, -stride)
         return dict(zip(range(size)[spread], value[spread], strict=False))
     if isinstance(value, dict | deque):
         # Take the last items, but skip those that were appended since the collection had ``size`` items.
@@ -125,18 +135,28 @@ def _first_items(value: Any, size: int) -> Contents:
     return contents_of(value if _size_of(value) == size else value[:size])
 
 
+class _UnreadChildren(NamedTuple):
+    """The children of one object that have no snapshot yet. These tuples sort in the order in which they are read."""
+
+    are_sentinels: bool
+    next_rank: int
+    tiebreaker: int
+    parent_rank: int
+    remaining: Iterator[Any]
+
+
 class TrackedArgument:
     """The snapshots of the objects in one argument, as far as the limits allow."""
 
     def __init__(self, argument: Any, is_limited: bool = True) -> None:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
         # If a step changes one of these objects, it has probably changed untracked ones too.
-        self.sampled: set[int] = set()
+        self.sentinels: set[int] = set()
         self._seen: set[int] = set()
-        self.is_complete = self._read_all(argument, is_limited)
-        if not self.is_complete:
+        self.is_fully_tracked = self._read_all(argument, is_limited)
+        if not self.is_fully_tracked:
             self.baselines.clear()
-            self._read_part(argument)
+            self._read_most_important(argument)
 
     def _read_all(self, argument: Any, is_limited: bool) -> bool:
         """Read one level of nesting at a time. Return false before reading a level that exceeds a limit."""
@@ -159,27 +179,30 @@ class TrackedArgument:
                 parts += contents.values() if isinstance(contents, dict) else contents
         return True
 
-    def _read_part(self, argument: Any) -> None:
+    def _read_most_important(self, argument: Any) -> None:
         """Take snapshots of the most important objects of a large argument, in the order of increasing *rank*.
 
         The argument has rank 1, and the Nth child of an object has N times that object's rank. Children are counted
         from the end. This favors outer objects and a chat's latest messages, and keeps one large attribute from
-        crowding out the others.
+        crowding out the others. For example, the last three children of an object of rank 2 have the ranks 2, 4 and 6.
         """
         room = PARTIAL_ITEMS
-        # The heap has one entry per parent object: (whether its children are only a sample, rank of its next child,
-        # tiebreaker, its own rank, iterator of its remaining children).
-        queue = [(False, 1, 0, 1, self._mutable_parts([argument]))]
+        only_argument = self._mutable_parts([argument])
+        queue = [
+            _UnreadChildren(are_sentinels=False, next_rank=1, tiebreaker=0, parent_rank=1, remaining=only_argument)
+        ]
         while queue and len(self._seen) <= PARTIAL_OBJECTS:
-            is_sample, rank, number, parent_rank, siblings = heappop(queue)
+            # Take the object with the lowest rank, and put its siblings back with the next higher rank.
+            is_sentinel, rank, tiebreaker, parent_rank, siblings = heappop(queue)
             value = next(siblings, None)
             if value is None:
                 continue
             self._seen.add(id(value))
-            heappush(queue, (is_sample, rank + parent_rank, number, parent_rank, siblings))
+            heappush(queue, _UnreadChildren(is_sentinel, rank + parent_rank, tiebreaker, parent_rank, siblings))
             if not has_contents(value):
                 continue
 
+            # Copy all of the object's items if there is room, and otherwise only a sample.
             items = _count_items(value)
             fits = items <= max(room, SAMPLE_ITEMS)
             if fits:
@@ -188,17 +211,25 @@ class TrackedArgument:
             else:
                 baseline = Baseline(value)
             self.baselines[id(value)] = baseline
-            if is_sample:
-                self.sampled.add(id(value))
-            parts = self._mutable_parts(baseline.contents)
-            heappush(queue, (is_sample or not fits, rank, len(self._seen), rank, parts))
+            if is_sentinel:
+                self.sentinels.add(id(value))
+
+            children = _UnreadChildren(
+                are_sentinels=is_sentinel or not fits,
+                next_rank=rank,
+                tiebreaker=len(self._seen),
+                parent_rank=rank,
+                remaining=self._mutable_parts(baseline.contents),
+            )
+            heappush(queue, children)
         if not queue:
             return
 
-        # Samples are read last. If the limit was reached before them, other objects have to serve as a sample.
-        has_reached_samples, *_ = min(queue)
-        if not has_reached_samples:
-            self.sampled.update(islice(self.baselines, RESTORED_OBJECTS, None))
+        # The limit has left some objects untracked, so sentinels are needed. Those are read last. If the loop has not
+        # reached them, all but the most important objects become sentinels.
+        has_reached_sentinels = min(queue).are_sentinels
+        if not has_reached_sentinels:
+            self.sentinels.update(islice(self.baselines, RESTORED_OBJECTS, None))
 
     def _mutable_parts(self, contents: Contents) -> Iterator[Any]:
         """Yield the last parts first, then some that are spread evenly from the start, and then all others."""

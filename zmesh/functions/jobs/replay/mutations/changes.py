@@ -5,6 +5,13 @@ called a *baseline*. When the job receives the step's result, the differences fr
 history. Concurrent steps share an object's baseline. The baseline is updated after each result, so that each change is
 stored only once.
 
+For example, a step appends a message to its argument ``chat.messages``. That list has the *path* ``(0, "messages")``:
+the first argument, and then the attribute. The history gets one *patch*, with that path and an *edit* that says "keep
+the old items, and add this one" (see ``edits.py``). A replay skips the step, and applies the patch instead.
+
+Snapshots are shallow. An object's *contents* are its direct parts, which are compared by their *tokens*: a scalar by
+value, and anything else by identity (see ``serialization/recording/contents.py``).
+
 A snapshot cannot show who made a change. Other code may have modified the object while the step ran:
 
 - If the job's own code made the change, that code makes it again in a replay, so nothing needs restoring.
@@ -56,8 +63,13 @@ OTHER_ARGUMENTS: Final = "the arguments differ from those that it had"
 CONFLICT: Final = "the job's own code has changed the same object while the step ran"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
+# An object that a traversal has yet to visit: its path, the object, and whether changes to it are optional.
+_Unvisited = tuple[ObjectPath, Any, bool]
+
 
 class ObjectPatch(msgspec.Struct, array_like=True):
+    """The recorded change to one object."""
+
     path: ObjectPath
     kind: str
     # These are the numbers of items or attributes in the object before and after the change.
@@ -71,6 +83,8 @@ class ObjectPatch(msgspec.Struct, array_like=True):
 
 
 class RecordedChanges(msgspec.Struct, array_like=True):
+    """All changes of one step, as they are stored in its history entry."""
+
     digest: bytes  # This is a hash of all patches.
     patches: list[ObjectPatch]
     # This is true if another running step also had one of the changed objects in its arguments.
@@ -96,7 +110,7 @@ class KnownObjects(dict[ObjectPath, Baseline]):
         parent = self[parent_path] if parent_path else None
         if parent is not None and not parent.has_advanced:
             for key, part in objects_in(parent.load()):
-                child_path = (*parent_path, _key(key))
+                child_path = (*parent_path, _path_element(key))
                 if child_path not in self and has_contents(part):
                     baseline = Baseline(part, contents_of(part))
                     baseline.watches = parent.watches
@@ -155,7 +169,8 @@ class ArgumentWatch:
         is_limited: bool = True,
     ) -> None:
         self.has_started = False
-        self.has_finished = False
+        # This is true from ``finish`` until ``close``: the step has ended, but the job does not have its outcome yet.
+        self.is_awaiting_delivery = False
         # This is true if a replay has restored changes to an object that this step shares with another step. Some of
         # those changes may have come from this step, so running this step again could apply them twice.
         self.is_entangled = False
@@ -168,60 +183,75 @@ class ArgumentWatch:
         # still be modifying the objects.
         self._inherited: set[Baseline] = set()
         # ``_read`` caches each object and its current contents here, by ``id()``.
-        self._present: dict[int, tuple[Any, Contents]] = {}
+        self._current_contents: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
 
         # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
         tracked_arguments = [TrackedArgument(value, is_limited) for value in arguments.values()]
-        tracked_arguments.sort(key=lambda argument: argument.is_complete)
+        tracked_arguments.sort(key=lambda argument: argument.is_fully_tracked)
         tracked: dict[int, Baseline] = {}
         restorable: set[int] = set()
         for argument in tracked_arguments:
             tracked.update(argument.baselines)
-            restorable |= argument.baselines.keys() - argument.sampled
-        # These objects appear only in the sampled part of a large argument. A change to one of them is not restored,
+            restorable |= argument.baselines.keys() - argument.sentinels
+        # These objects stand in for the untracked part of a large argument. A change to one of them is not restored,
         # because the step has probably changed untracked objects too.
-        self._sampled = tracked.keys() - restorable
+        self._sentinels = tracked.keys() - restorable
 
-        for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()], tracked):
+        is_optional = False
+        roots: list[_Unvisited] = [((key,), value, is_optional) for key, value in arguments.items()]
+        for path, baseline in self._walk(roots, tracked):
             self._watch(baseline, path)
-        for other in objects.abandoned:
-            for baseline, path in other._paths.items():
-                if baseline not in self._paths and baseline not in other._inherited:
-                    self._inherited.add(baseline)
-                    self._watch(baseline, (other._name, *path))
+        for abandoned in objects.abandoned:
+            self._inherit_from(abandoned)
+
+    # -- taking snapshots ----------------------------------------------------------------------------------------------
+
+    def _inherit_from(self, abandoned: ArgumentWatch) -> None:
+        """Also watch the arguments of a timed-out step. Their paths begin with that step's name."""
+        for baseline, path in abandoned._paths.items():
+            if baseline not in self._paths and baseline not in abandoned._inherited:
+                self._inherited.add(baseline)
+                self._watch(baseline, (abandoned._name, *path))
 
     def _walk(
-        self, pending: list[tuple[ObjectPath, Any, bool]], tracked: dict[int, Baseline] | None = None
+        self, pending: list[_Unvisited], tracked: dict[int, Baseline] | None = None
     ) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
 
-        Each item of ``pending`` is ``(path, object, is_optional)``. The list grows while it is traversed.
-
-        An object's existing snapshot is reused. If ``tracked`` is given, it has all new snapshots.
+        An object that another step is watching keeps its snapshot. Any other object is registered with a new one. When
+        a step begins, those new snapshots come from ``tracked``, and objects beyond its limits are not visited. Without
+        ``tracked``, all nested objects are visited, and their snapshots are taken here.
         """
         baselines = self._objects.baselines
-        followed = None if tracked is None else ChainMap(tracked, baselines)
+        ids_to_visit = None if tracked is None else ChainMap(tracked, baselines)
         found = {}
+        # The list grows while it is traversed.
         for path, value, is_optional in pending:
-            if id(value) in found or not (id(value) in baselines or has_contents(value)):
+            if id(value) in found:
                 continue
-            new = tracked.get(id(value)) if tracked else None
-            if id(value) not in baselines:
-                new = new or Baseline(value, self._read(value))
-                new.is_optional = is_optional or (self._may_have_clients and not is_data(new.contents))
-                baselines[id(value)] = new
-            elif new is not None and new.is_complete:
-                baselines[id(value)].load()  # A concurrent step may have only a sample of it.
+            is_watched = id(value) in baselines
+            if not is_watched and not has_contents(value):
+                continue
+
+            snapshot = tracked.get(id(value)) if tracked else None
+            if not is_watched:
+                snapshot = snapshot or Baseline(value, self._read(value))
+                snapshot.is_optional = is_optional or (self._may_have_clients and not is_data(snapshot.contents))
+                baselines[id(value)] = snapshot
+            elif snapshot is not None and snapshot.is_complete:
+                # This step tracks the object in full, but the other step's snapshot may be only a sample.
+                baselines[id(value)].load()
             baseline = baselines[id(value)]
             found[id(value)] = path, baseline
 
-            parts = objects_in(baseline.contents, followed)
+            # Everything within an optional object or an undeclared attribute is optional too.
+            parts = objects_in(baseline.contents, ids_to_visit)
             if parts:
                 private = _private_names(value, baseline.contents)
                 for key, part in parts:
-                    part_path = (*path, _key(key))
+                    part_path = (*path, _path_element(key))
                     pending.append((part_path, part, baseline.is_optional or key in private))
         return list(found.values())
 
@@ -233,21 +263,24 @@ class ArgumentWatch:
     def _read(self, value: Any) -> Contents:
         """Return a snapshot of an object's contents.
 
-        The snapshot is cached until ``_changed`` is called. This keeps repeated reads consistent, even if another
-        thread modifies the object.
+        The snapshot is cached until the next ``_scan_for_changes``. This keeps repeated reads consistent, even if
+        another thread modifies the object.
         """
-        if id(value) not in self._present:
-            self._present[id(value)] = value, contents_of(value)
-        _, contents = self._present[id(value)]
+        if id(value) not in self._current_contents:
+            self._current_contents[id(value)] = value, contents_of(value)
+        _, contents = self._current_contents[id(value)]
         return contents
 
-    def _changed(self) -> list[Baseline]:
-        self._present = {}
+    def _scan_for_changes(self) -> list[Baseline]:
+        """Read the watched objects afresh, and return the baselines of those that have changed."""
+        self._current_contents = {}
         suspects = filter(Baseline.may_have_changed, self._paths)
         return [baseline for baseline in suspects if not is_same(baseline.load(), self._read(baseline.value))]
 
-    def _known(self) -> KnownObjects:
+    def _objects_by_path(self) -> KnownObjects:
         return KnownObjects({path: baseline for baseline, path in self._paths.items()})
+
+    # -- ending the watch ----------------------------------------------------------------------------------------------
 
     def keep_watching(self) -> None:
         """Keep watching the arguments after the job has stopped waiting for this step.
@@ -255,13 +288,14 @@ class ArgumentWatch:
         The step's thread may still modify the arguments. Such changes are recorded with the results of later steps.
         """
         abandoned = self._objects.abandoned
-        if len(self._paths) > len(self._inherited):
+        has_own_objects = len(self._paths) > len(self._inherited)
+        if has_own_objects:
             abandoned.append(self)
         if len(abandoned) > MAX_ABANDONED:
             abandoned.popleft()._unwatch_all()
 
     def close(self) -> None:
-        self.has_finished = False
+        self.is_awaiting_delivery = False
         if self not in self._objects.abandoned:
             self._unwatch_all()
 
@@ -271,7 +305,7 @@ class ArgumentWatch:
             if not baseline.watches:
                 del self._objects.baselines[id(baseline.value)]
         self._paths.clear()
-        self._present.clear()
+        self._current_contents.clear()
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
@@ -282,23 +316,23 @@ class ArgumentWatch:
         this method then returns only a hash. The caller must get the changes from ``record`` later, when the job
         receives this step's result.
         """
-        changed = self._changed()
-        is_behind = any(watch.has_finished for baseline in changed for watch in baseline.watches)
-        self.has_finished = True
+        changed = self._scan_for_changes()
+        is_behind = any(watch.is_awaiting_delivery for baseline in changed for watch in baseline.watches)
+        self.is_awaiting_delivery = True
         if is_behind:
             return self._encoded(changed, room_bytes=0, problem=NOT_YET)
         return self._encoded(changed, room_bytes, TOO_LARGE)
 
     def record(self, room_bytes: int) -> bytes:
         """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
-        return self._encoded(self._changed(), room_bytes, TOO_LARGE)
+        return self._encoded(self._scan_for_changes(), room_bytes, TOO_LARGE)
 
     def _encoded(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
         """Encode the changes. If they exceed ``room_bytes``, encode only their hash, with ``problem`` as the reason."""
         if not changed:
             return b""
         patches = self._patches(changed)
-        is_shared = any(watch.has_started and watch is not self for each in changed for watch in each.watches)
+        is_shared = any(watch.has_started and watch is not self for baseline in changed for watch in baseline.watches)
         digest = _digest(patches)
         data = _encode(RecordedChanges(digest, patches, is_shared))
         if len(data) <= room_bytes:
@@ -307,14 +341,14 @@ class ArgumentWatch:
         return _encode(RecordedChanges(digest, [], is_shared, problem if is_needed else ""))
 
     def _patches(self, changed: list[Baseline]) -> list[ObjectPatch]:
-        writer = EditWriter(self._known(), self._read)
+        writer = EditWriter(self._objects_by_path(), self._read)
         patches = []
         for baseline in changed:
             value = baseline.value
             sizes = len(baseline.load()), len(self._read(value))
             patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
             try:
-                if baseline.load() is UNKNOWN or id(value) in self._sampled:
+                if baseline.load() is UNKNOWN or id(value) in self._sentinels:
                     raise ValueError(UNTRACKED)
                 patch.edit = _encode(writer.edit(baseline.load(), value))
             except EDIT_ERRORS as error:
@@ -329,6 +363,8 @@ class ArgumentWatch:
             return True
         if kind is not ObjectKind.INSTANCE:
             return False
+
+        # A change to an instance is optional if it affects no declared field, or if the instance holds a client.
         before: Any = baseline.contents
         after: Any = self._read(baseline.value)
         fields = fields_of(baseline.value) or {}
@@ -359,7 +395,7 @@ class ArgumentWatch:
 
     def _rebuild_sets(self) -> None:
         """Rebuild each changed set, so that its iteration order is the same in the original run and in a replay."""
-        for key, (value, contents) in self._present.items():
+        for key, (value, contents) in self._current_contents.items():
             baseline = self._objects.baselines.get(key)
             if type(value) is not set or (baseline is not None and baseline.contents == contents):
                 continue
@@ -380,18 +416,18 @@ class ArgumentWatch:
         """Apply recorded changes to the arguments. Raises ``Unrestorable``."""
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
         # There is nothing to restore if the job's own code has already made the same changes.
-        own = self._patches(self._changed())
+        own = self._patches(self._scan_for_changes())
         if _digest(own) == recorded.digest:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
-        known = self._known()
+        known = self._objects_by_path()
         reader = EditReader(known)
         # For a large object, version 0.7 recorded only that it had changed, even if the job's own code had changed it.
         # Skip such a patch if that code has brought the object to the same size again.
-        repeated = {(*each.path, each.sizes[1]) for each in own if each.problem != UNTRACKED}
+        repeated = {_path_and_new_size(patch) for patch in own if patch.problem != UNTRACKED}
         for patch in recorded.patches:
-            if patch.problem == UNTRACKED and (*patch.path, patch.sizes[1]) in repeated:
+            if patch.problem == UNTRACKED and _path_and_new_size(patch) in repeated:
                 continue
             try:
                 self._apply(patch, known, reader, is_shared=recorded.is_shared)
@@ -399,8 +435,10 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self.label, error)
-        # This call is needed only for its side effect. It refreshes the cached snapshots, which ``advance`` reads next.
-        self._patches(self._changed())
+
+        # ``advance`` needs the restored contents of all changed and newly added objects. Computing the patches once
+        # more reads exactly those objects into the cache, so the result is not needed.
+        self._patches(self._scan_for_changes())
 
     def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader, *, is_shared: bool) -> None:
         """Apply one recorded patch, and keep the changes that the job's own code has made. Raises ``EDIT_ERRORS``."""
@@ -409,9 +447,12 @@ class ArgumentWatch:
         baseline = known[patch.path]
         value = baseline.value
         before = baseline.load()
-        has_other_size = before is UNKNOWN or (isinstance(before, list) and len(before) != patch.sizes[0])
+        recorded_size, _ = patch.sizes
+        has_other_size = before is UNKNOWN or (isinstance(before, list) and len(before) != recorded_size)
         if kind_of(value).name != patch.kind or has_other_size:
             raise ValueError(OTHER_ARGUMENTS)
+
+        # This is a three-way merge. Since ``before``, the job's code has made ``present``, and the step ``target``.
         present = contents_of(value)
         target = reader.edited(before, msgspec.msgpack.decode(patch.edit))
         if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, before):
@@ -428,6 +469,11 @@ class ArgumentWatch:
                     watch.is_entangled = True
 
 
+def _path_and_new_size(patch: ObjectPatch) -> tuple[Any, ...]:
+    _, new_size = patch.sizes
+    return *patch.path, new_size
+
+
 def _keep_own_values(before: Any, present: Any, target: Any) -> None:
     """Keep the objects that the job's own code has assigned, when a replay restores a dict or attributes.
 
@@ -442,7 +488,12 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
             continue
         if _comparison_key(part) == _comparison_key(recorded):
             target[key] = part
-        elif token_of(recorded) == old or has_contents(part):
+            continue
+
+        # The job has assigned another value than the recorded one. The recorded value may overwrite it only if the step
+        # has assigned this key too, and the job's value is not a mutable object that the job may go on using.
+        is_unchanged_in_history = token_of(recorded) == old
+        if is_unchanged_in_history or has_contents(part):
             raise ValueError(CONFLICT)
 
 
@@ -471,7 +522,7 @@ def _comparison_key(value: object) -> object:
     return id(value)
 
 
-def _key(key: object) -> object:
+def _path_element(key: object) -> object:
     """Convert a dict key, an index or an attribute name to a serializable element of an ``ObjectPath``."""
     if type(key) is int and key.bit_length() < 64:
         return key

@@ -3,8 +3,16 @@
 An expired timer or a finished thread is called a *wakeup*. A wakeup can decide which branch a job takes, so the clock
 records wakeups in the job's history. A replay repeats them at the same points, without waiting for any timer.
 
-That is not always possible. A deploy may add or move a timer, and storage formats before 6 record no wakeups. The
-replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
+For example, a job awaits ``asyncio.wait_for(step, 5)``. If the timeout came first in the original run, it must come
+first in a replay too, although a replayed step takes no time. ``tasks.py`` therefore intercepts the job's timers, and
+each wakeup goes through three stages:
+
+1. It is *pending* from ``add`` on, when the job sets the timer or starts the thread.
+2. It is *due* once the real timer has expired or the thread has returned (``on_due``). The job does not know that yet.
+3. It is *fired* when the clock runs its callback (``fire``). A replay can also fire a timer that is not due yet.
+
+The recorded order cannot always be kept. A deploy may add or move a timer, and storage formats before 6 record no
+wakeups. The replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
 """
 
 from __future__ import annotations
@@ -90,26 +98,29 @@ class ScopeClock:
         # While ``is_exact`` is true, this is called whenever one of the job's timers, threads or tasks changes state.
         self.on_change: Callable[[], None] | None = None
         self._loop = loop
-        self._origin = loop.time()
+        self._loop_time_at_zero = loop.time()
+        # The latest time that ``now`` has returned, or that the replay has jumped to.
         self._last_us = 0
         # These lists are pruned lazily, so they may include wakeups that have fired or were cancelled.
         self._wakeups: dict[WakeupSource, list[Wakeup]] = {}
         self._prune_at = MAX_SOURCES
 
-        # In live mode, these wakeups are due, and wait for ``_count_down`` to fire them.
+        # In live mode, these wakeups are due, and wait for the end of the countdown.
         self._due: list[Wakeup] = []
         self._is_counting_down = False
-        # This is true while a result waits in ``make_room`` for the countdown to end.
+        # This is true while the ``Driver`` has a result to deliver, and waits for the countdown to end.
         self._is_outcome_waiting = False
 
-        # During a replay, new timers wait in this list until ``_assign_deadlines`` computes their deadlines.
+        # A replay does not know at what recorded time a new timer was set, until it sees what the code does next. So
+        # new timers wait in this list, and ``_assign_deadlines`` dates them before the clock next jumps or fires.
         self._new_timers: list[Wakeup] = []
         # This heap holds the timers that a replay fires by deadline, instead of in a recorded order.
         self._timers: list[tuple[int, int, Wakeup]] = []
         self._tiebreakers = count()
 
     def now(self) -> int:
-        real_us = 0 if self.is_replaying else int((self._loop.time() - self._origin) * MICROSECONDS)
+        """Return the clock's time. Real time does not count during a replay."""
+        real_us = 0 if self.is_replaying else int((self._loop.time() - self._loop_time_at_zero) * MICROSECONDS)
         self._last_us = max(self._last_us + 1, real_us)
         return self._last_us
 
@@ -159,15 +170,21 @@ class ScopeClock:
             self.fire(wakeup)
         elif not self.is_replaying:
             self._due.append(wakeup)
-            self._start_countdown(0)
+            self._start_countdown(ticks=0)
         elif self.is_exact:
             self.note_change()
-        elif wakeup.source.function in (SLEEP, THREAD, CALLBACK) or not self.has_waiting_operations:
-            self.fire(wakeup)
+        else:
+            # The replay is approximate. A timeout must not interrupt an operation that only waits for the replay.
+            is_timeout = wakeup.source.function not in (SLEEP, THREAD, CALLBACK)
+            if not (is_timeout and self.has_waiting_operations):
+                self.fire(wakeup)
 
-    # -- taking turns with outcomes ------------------------------------------------------------------------------------
+    # -- live mode: keeping wakeups and results apart ------------------------------------------------------------------
+    #
+    # The job must finish reacting to a wakeup before it gets a result, and the other way round. So each of them can
+    # start a *countdown* of event loop iterations (ticks), during which the job gets nothing else.
 
-    async def make_room(self) -> None:
+    async def wait_for_delivery_turn(self) -> None:
         """Wait until a result can be delivered to the job without racing against a timer or thread.
 
         A replay could not reproduce such a race. So the job first finishes reacting to the timers and threads that have
@@ -185,19 +202,28 @@ class ScopeClock:
     def _start_countdown(self, ticks: int) -> None:
         if not self._is_counting_down:
             self._is_counting_down = True
-            self._loop.call_soon(self._count_down, ticks, False)
+            self._loop.call_soon(self._count_down_to_firing, ticks)
 
-    def _count_down(self, ticks: int, has_fired: bool) -> None:
-        """Wait ``ticks`` loop iterations, then fire the due wakeups. Alternate with outcomes, so neither starves."""
+    def _count_down_to_firing(self, ticks: int) -> None:
+        """Wait ``ticks`` loop iterations, and then fire the wakeups that are due."""
         if ticks:
-            self._loop.call_soon(self._count_down, ticks - 1, has_fired)
-        elif self._due and not (has_fired and self._is_outcome_waiting):
+            self._loop.call_soon(self._count_down_to_firing, ticks - 1)
+        elif self._due:
             self._fire_due()
-            self._loop.call_soon(self._count_down, SETTLE_TICKS if self.has_operations else 0, True)
+        else:
+            self._is_counting_down = False
+
+    def _count_down_after_firing(self, ticks: int) -> None:
+        """Give the job ``ticks`` loop iterations to react. A waiting result then goes before any further wakeups."""
+        if ticks:
+            self._loop.call_soon(self._count_down_after_firing, ticks - 1)
+        elif self._due and not self._is_outcome_waiting:
+            self._fire_due()
         else:
             self._is_counting_down = False
 
     def _fire_due(self) -> None:
+        """Log and fire one batch of due wakeups, and begin the countdown in which the job reacts to them."""
         wakeups = [wakeup for wakeup in dict.fromkeys(self._due[:MAX_SOURCES]) if wakeup.is_pending]
         del self._due[:MAX_SOURCES]
         if wakeups:
@@ -205,6 +231,8 @@ class ScopeClock:
             self.log.add(WakeupGroup(self.now(), [(wakeup.source, wakeup.delay_us) for wakeup in wakeups]))
         for wakeup in wakeups:
             self.fire(wakeup)
+        ticks = SETTLE_TICKS if self.has_operations else 0
+        self._loop.call_soon(self._count_down_after_firing, ticks)
 
     # -- replaying -----------------------------------------------------------------------------------------------------
 
@@ -213,7 +241,7 @@ class ScopeClock:
         self.is_exact = is_exact
         self.on_change = on_change
 
-    def approximate(self) -> bool:
+    def switch_to_approximate(self) -> bool:
         """For the rest of the replay, fire timers by their deadlines instead of in the recorded order.
 
         Returns True if this call changed the mode and the job is waiting for a timer or thread.
@@ -237,10 +265,10 @@ class ScopeClock:
             self._timers.clear()
             self.is_replaying = False
             self.is_exact = False
-            self._origin = self._loop.time() - self._last_us / MICROSECONDS
+            self._loop_time_at_zero = self._loop.time() - self._last_us / MICROSECONDS
             for wakeup in self.pending():
                 if wakeup.can_fire:
-                    self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
+                    self._loop.call_at(self._loop_time_at_zero + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
         """Treat the job's newly created timers as if they had been set at ``time_us``.
@@ -274,6 +302,7 @@ class ScopeClock:
         return min(wanted, key=lambda wakeup: wakeup.due_us, default=None)
 
     def move_to(self, time_us: int) -> None:
+        """Jump forward to ``time_us``, without firing any timer."""
         self._assign_deadlines(self._last_us)
         self._last_us = max(self._last_us, time_us)
 
@@ -297,6 +326,7 @@ class ScopeClock:
         """Compute the deadlines of the replay's new timers, as if they had been set at ``set_at_us``."""
         for timer in self._new_timers:
             timer.due_us = set_at_us + timer.delay_us
+            # The history omits a timer that races with nothing, so even an exact replay fires that one by its deadline.
             if timer.is_alone or not self.is_exact:
                 heappush(self._timers, (timer.due_us, next(self._tiebreakers), timer))
         self._new_timers.clear()

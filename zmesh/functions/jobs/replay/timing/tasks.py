@@ -5,8 +5,15 @@ each task gets a reproducible id (``ScopeTask``), and each timer or thread is re
 
 A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so ``PatchedLoop`` wraps some
 methods of the event loop while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
-``internals.asyncio_frames`` tells them apart. It returns None for a call that must not be intercepted, and otherwise
-the frames of the asyncio functions, such as ``sleep``, through which the job has made the call.
+``internals.asyncio_frames`` inspects the stack to tell them apart. Its result, always called ``frames``, is one of:
+
+- None: the call does not come from a job's code, and is passed on unchanged.
+- An empty list: the job has called the event loop directly, as in ``loop.call_later(...)``.
+- The frames of the asyncio functions between the job and the loop. The last is the one that the job has called, such
+  as ``asyncio.sleep``.
+
+Tasks and futures also get reproducible hashes. ``asyncio.wait`` returns sets, whose order would otherwise depend on
+memory addresses.
 """
 
 from __future__ import annotations
@@ -79,6 +86,8 @@ class ScopeTask:
       earlier sibling tasks with the same name.
     - The second, the *position*, covers only the ordinals of the task and its ancestors. It stays the same if a
       coroutine is renamed.
+
+    For example, ``gather(fetch(a), fetch(b))`` creates two children named "fetch", with the ordinals 0 and 1.
     """
 
     def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
@@ -88,6 +97,7 @@ class ScopeTask:
         self.number = tree.created
         # This counts the steps and other recorded operations that the task has started.
         self.operations = 0
+        # This counts the operations that the task is awaiting right now.
         self.awaited_operations = 0
         self.task: asyncio.Task[Any] | None = None
         self._ordinals: dict[str, int] = {}
@@ -102,23 +112,32 @@ class ScopeTask:
         task = self.task
         if task is None:
             return self.awaited_operations > 0
-        waiter = internals.awaited_future(task)
-        if isinstance(waiter, _StableFuture):
-            return self.tree.clock.is_exact or not waiter.is_wakeup
-        if self.awaited_operations or waiter is None:
+
+        awaited = internals.awaited_future(task)
+        if isinstance(awaited, _StableFuture):
+            # A sleep or a thread ends by itself, except in an exact replay, which decides when it ends. Any other
+            # ``_StableFuture`` is resolved by the job's own code.
+            ends_by_itself = awaited.is_wakeup and not self.tree.clock.is_exact
+            return not ends_by_itself
+
+        is_ready_to_run = awaited is None
+        if self.awaited_operations or is_ready_to_run:
             return True
-        return isinstance(waiter, _StableTask) or internals.is_gathering(waiter)
+        # The task is also idle if it waits for other tasks. Any other future may stand for I/O.
+        return isinstance(awaited, _StableTask) or internals.is_gathering(awaited)
 
     def next_ordinal(self, name: str) -> int:
         ordinal = self._ordinals.get(name, 0)
         self._ordinals[name] = ordinal + 1
         return ordinal
 
-    def hash_of(self, ordinal: int) -> int:
+    def stable_hash(self, ordinal: int) -> int:
+        """Return the hash for a task or future that this task creates. It is the same in every attempt."""
         position = self.path[-POSITION_BYTES:]
         return (zlib.crc32(self.tree.seed.encode() + position) << ORDINAL_BITS) + ordinal
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
+        """Register a task that this task has created for a coroutine called ``name``."""
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
         # The first child task inherits its parent's ``position``, by which ``CallHistory`` finds a call whose task path
         # has changed. So ``await step()`` and ``await wait_for(step(), 5)`` match the same recorded call, even if
@@ -130,6 +149,7 @@ class ScopeTask:
         return ScopeTask(self.tree, digest + position)
 
     def source(self, function: str) -> WakeupSource:
+        """Describe the point in this task at which it now sets a timer or starts a thread."""
         return WakeupSource(self.path, self.operations, function)
 
     def end(self, _task: object = None) -> None:
@@ -161,7 +181,7 @@ class _StableFuture(asyncio.Future[Any]):
     """A future with a deterministic hash, so that a set of futures has the same order in every attempt of a job."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: ScopeTask, function: str) -> None:
-        self._stable_hash = owner.hash_of(owner.next_ordinal(f"future of {function}"))
+        self._stable_hash = owner.stable_hash(owner.next_ordinal(f"future of {function}"))
         self.is_wakeup = function in (SLEEP, THREAD)
         super().__init__(loop=loop)
 
@@ -255,23 +275,30 @@ class LoopHooks:
         if frames is None:
             return self._plain_task(coroutine, options)
 
-        if coroutine not in self._created_early and coroutine.__name__ != internals.AWAITABLE_WRAPPER:
+        # When ``as_completed`` asks for the task of any of its coroutines, create the tasks for all of them, in
+        # argument order. For any other caller, the loop has no items.
+        is_asyncio_wrapper = coroutine.__name__ == internals.AWAITABLE_WRAPPER
+        if coroutine not in self._created_early and not is_asyncio_wrapper:
             for sibling in internals.arguments_of_as_completed(frames):
                 self._created_early[sibling] = self._job_task(parent, sibling, options | {"context": copy_context()})
-        return self._created_early.pop(coroutine, None) or self._job_task(parent, coroutine, options)
+
+        early_task = self._created_early.pop(coroutine, None)
+        return early_task or self._job_task(parent, coroutine, options)
 
     def _plain_task(self, coroutine: Any, options: dict[str, Any]) -> Any:
+        """Create a task as the event loop would without these hooks."""
         if self._factory is not None:
             return self._factory(self._loop, coroutine, **options)
         return getattr(self._loop, "task_class", asyncio.Task)(coroutine, loop=self._loop, **options)
 
     def _job_task(self, parent: ScopeTask, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+        """Create a task with a reproducible id, and a stable hash unless the program has its own task factory."""
         ordinal = parent.next_ordinal(coroutine.__name__)
         child = parent.child(coroutine.__name__, ordinal)
         wrapped = _JobCoroutine(coroutine, child)
         task: asyncio.Task[Any]
         if self._factory is None:
-            task = _StableTask(wrapped, parent.hash_of(ordinal), loop=self._loop, **options)
+            task = _StableTask(wrapped, parent.stable_hash(ordinal), loop=self._loop, **options)
         else:
             task = self._plain_task(wrapped, options)
         child.task = task
@@ -309,6 +336,7 @@ class LoopHooks:
         task = cast("ScopeTask", JOB_TASK.get())
         clock = task.tree.clock
         function = internals.timer_function(frames[-1]) if frames else CALLBACK
+        # A sleep that races with nothing has no order to record. A replay still intercepts it, to skip the wait.
         is_alone = function == SLEEP and task.tree.is_sequential
         if clock.is_closed or (is_alone and not clock.is_replaying):
             return self._call_later(delay_s, call, context=context)
@@ -320,7 +348,9 @@ class LoopHooks:
         return wakeup.handle
 
     def run_in_executor(self, submit: Callable[..., Any], executor: Any, func: Any, *args: object) -> Any:
+        """Start a job's thread with ``submit``, the loop's real method. Its end becomes a wakeup if it can race."""
         task = JOB_TASK.get()
+        # Skip one frame more than the other hooks do, because ``PatchedLoop`` calls this one through a wrapper.
         frames = None if task is None else internals.asyncio_frames(depth=3)
         if task is None or frames is None:
             return submit(executor, func, *args)
