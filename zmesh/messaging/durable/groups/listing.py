@@ -89,9 +89,7 @@ class GroupListing:
         return found
 
     def _handle_request(self, reply_to: Outbox, request: AskBacklogs) -> None:
-        found = [
-            part for part in self._backlogs() if may_observe(self._runtime, reply_to.origin.node_id, part.pattern)
-        ]
+        found = [part for part in self._backlogs() if may_observe(self._runtime, reply_to.origin.node_id, part.pattern)]
         # Even an empty answer has one part.
         for start in range(0, max(1, len(found)), GROUPS_PER_PART):
             end = start + GROUPS_PER_PART
