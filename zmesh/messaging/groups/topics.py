@@ -194,9 +194,7 @@ class FlushBatch:
         if self._links.uses_preambles:
             self._links.send_preambles(self.frames)
         for node_id, frames in self.frames.items():
-            link = self._links.link_to_node(node_id)
-            link.repairs += frames
-            link.schedule_flush()
+            self._links.link_to_node(node_id).add_repairs(frames)
 
 
 class TopicFlusher:
@@ -937,7 +935,8 @@ class PublishedTopic(SendQueue):
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:
             parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
-            parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
+            empty_page = encode_retained(self.topic, replace(answer, records=[]))
+            parts.links.link_to_node(node_id).add_repairs([empty_page])
 
     def retained_for(self, agent_id: int, last: int) -> list[ReceivedMessage]:
         """Return up to ``last`` of the most recent retained messages for a local agent.

@@ -175,7 +175,7 @@ class LargeMessages:
             # An empty head tells the receiver that the body is the whole frame.
             self._start(node_id, topic, frame_id, LargeFrame(0, priority, head=b"", body=data))
         else:
-            link.add_repair(data)
+            link.add_repairs([data])
 
     def _start(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
         """Send a frame in the background, unless it is a duplicate or too many bytes are in flight."""

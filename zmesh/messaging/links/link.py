@@ -136,6 +136,7 @@ class Link(FrameOutbox):
         "_large",
         "_normal_frame_bytes",
         "_released_at",
+        "_repair_bytes",
         "_reserve",
         "_runtime",
         "_sent_waiters",
@@ -220,6 +221,7 @@ class Link(FrameOutbox):
         # The peer sent its latest control messages at this time, by its own clock.
         self.controls_sent_at_ms = 0
         self.repairs: list[bytes] = []
+        self._repair_bytes = 0
 
         self.pace = QueuePace()
         self.transport = runtime.transports.new_transport(
@@ -501,6 +503,7 @@ class Link(FrameOutbox):
             self.connection.open()
             return
         self.repairs = []
+        self._repair_bytes = 0
         batch: list[bytes] = []
         size = 0
         for repair in repairs:
@@ -530,7 +533,7 @@ class Link(FrameOutbox):
 
     def room_for_repairs(self) -> int:
         """How many bytes of retransmitted topic frames still fit into the congestion window."""
-        return self.sending.path_room_bytes - self._unnumbered_bytes - sum(map(len, self.repairs))
+        return self.sending.path_room_bytes - self._unnumbered_bytes - self._repair_bytes
 
     def _send_probe(self) -> None:
         self._runtime.statistics.probes_sent += 1
@@ -559,9 +562,10 @@ class Link(FrameOutbox):
         self.controls.append(control)
         self.schedule_flush()
 
-    def add_repair(self, topic_frame: bytes) -> None:
-        """Queue a published frame for retransmission to this peer only."""
-        self.repairs.append(topic_frame)
+    def add_repairs(self, topic_frames: list[bytes]) -> None:
+        """Queue published frames to be sent to this peer only."""
+        self.repairs += topic_frames
+        self._repair_bytes += sum(map(len, topic_frames))
         self.schedule_flush()
 
     send_control = Outbox.append_control

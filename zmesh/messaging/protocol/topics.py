@@ -704,7 +704,9 @@ class TopicSubscriber(Generic[T]):
     def next_deadline(self) -> float | None:
         repair_at = None if self._has_no_room else self._repair_at
         position_at = None if self.is_full else self._position_at
-        return min((at for at in (repair_at, position_at) if at is not None), default=None)
+        if repair_at is None:
+            return position_at
+        return repair_at if position_at is None else min(repair_at, position_at)
 
     @property
     def is_settled(self) -> bool:
