@@ -486,7 +486,7 @@ class NatTraversal:
         view = self._membership.view
         return view.is_small_mesh and len(view) > 1 and not self._membership.record.via
 
-    def _explain_failed_dial_back(self, unreached: PeerCannotDial, failure: str) -> str:
+    def _explain_failed_dial_back(self, unreached: PeerCannotDial, failure: str | None) -> str:
         if unreached.relay is None:
             cause = f"there is no relay that both can reach: start a node without --no-relay, or {self._port_advice()}"
         else:

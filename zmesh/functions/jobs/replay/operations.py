@@ -218,7 +218,7 @@ class StepOperation(Work):
                             await outage.wait(error)
                         continue
 
-                    final_errors = (Unstorable, *attempt.context.server.raises)
+                    final_errors: tuple[type[BaseException], ...] = (Unstorable, *attempt.context.server.raises)
                     if failures >= policy.retries or isinstance(error, final_errors):
                         raise
 
