@@ -246,6 +246,24 @@ async def test_a_publisher_without_credit_asks_for_acknowledgements(mesh):
         assert await pair.time(pair.stream("topic", 600, pause_s=0)) < 0.005
 
 
+@pytest.mark.parametrize(("topics_at_once", "is_acknowledged_early"), [(10, True), (100, False)])
+@simulated
+async def test_many_topics_are_acknowledged_early_except_in_a_burst(mesh, topics_at_once, is_acknowledged_early):
+    async with pair_of(mesh) as pair:
+        for number in range(100):
+            await pair.sensor.publish(f"sensors.{number}", b"")
+        await asyncio.sleep(2)
+
+        for first in range(0, 100, topics_at_once):
+            for number in range(first, first + topics_at_once):
+                receipt = await pair.sensor.publish(f"sensors.{number}", b"")
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0.005)
+        assert receipt.is_delivered == is_acknowledged_early
+        await asyncio.sleep(0.04)
+        assert receipt.is_delivered
+
+
 @simulated
 async def test_events_on_many_topics_cross_a_busy_path_once(mesh):
     async with pair_of(mesh) as pair:

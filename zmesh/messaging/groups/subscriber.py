@@ -478,12 +478,13 @@ class Subscriptions:
     # -- frames and control messages -----------------------------------------------------------------------------------
 
     def receive(  # noqa: C901  # Splitting this hot path would add calls.
-        self, peer: PeerSubscription, path: LastArrival, data: bytes, body: bytes | None = None
+        self, peer: PeerSubscription, path: LastArrival, data: bytes, body: bytes | None = None, is_burst: bool = False
     ) -> None:
         """Process a frame from a peer: decode it, schedule its acknowledgement, and deliver it in order.
 
         ``data`` is the topic, which ends with a NUL byte, followed by the encoded frame. A large frame's payload
         arrives separately, as ``body``. ``path`` tracks the arrivals on the frame's route: the SUB socket or the link.
+        ``is_burst`` says that the frame has arrived in one packet with at least ``MAX_SHARED_REPORTS`` frames.
         """
         topic_end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:topic_end])
@@ -541,7 +542,9 @@ class Subscriptions:
         peer.last_frame_at = now
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
             self._shared_reports.add(feed)
-            if len(self._shared_reports.feeds) == MAX_SHARED_REPORTS:
+            # Reporting early keeps the batches of reports small. After a burst, the batch is large anyway, and waiting
+            # lets it cover the next burst too.
+            if not is_burst and len(self._shared_reports.feeds) == MAX_SHARED_REPORTS:
                 self._shared_reports.hurry()
         else:
             self._prompt_reports.add(feed)
@@ -569,15 +572,17 @@ class Subscriptions:
             else:
                 self.receive_repairs(node_id, [body])
 
-    def receive_repairs(self, node_id: str, repairs: Iterable[bytes]) -> None:
+    def receive_repairs(self, node_id: str, repairs: Sequence[bytes]) -> None:
         """Process the retransmitted frames and the pages of retained messages that a peer has sent over its link."""
         peer = self.peers.get(node_id)
-        if peer is not None:
-            for data in repairs:
-                if data[:1] == RETAINED:
-                    self._receive_retained(peer, data)
-                else:
-                    self.receive(peer, peer.arrivals.link, data)
+        if peer is None:
+            return
+        is_burst = len(repairs) >= MAX_SHARED_REPORTS
+        for data in repairs:
+            if data[:1] == RETAINED:
+                self._receive_retained(peer, data)
+            else:
+                self.receive(peer, peer.arrivals.link, data, is_burst=is_burst)
 
     def _receive_retained(self, peer: PeerSubscription, data: bytes) -> None:
         end = data.find(b"\0") + 1
