@@ -170,7 +170,7 @@ class _PlainDetector(FailureDetector):
     def port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
         """Ignore the result of the probe."""
 
-    def forgive(self, late_s: float) -> None:
+    def ignore_silence(self, late_s: float) -> None:
         """Do nothing, because plain SWIM does not extend its timeouts after the local process was paused."""
 
     def _timeout_factor(self, silent: int) -> float:
@@ -180,7 +180,7 @@ class _PlainDetector(FailureDetector):
 class PlainSwim(GossipOnly):
     """The membership state machine with the failure detector of plain SWIM."""
 
-    watching_type = _PlainDetector
+    detector_type = _PlainDetector
 
 
 # -- the simulated cases -----------------------------------------------------------------------------------------------
