@@ -363,8 +363,8 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             # ``getvalue`` would copy the bytes if a view of them still existed.
             view.release()
             parts.append(whole.getvalue())
-        data, attachment = parts
-        yield data, attachment or None, True
+        # The parts are the data and its attachment. Variables would keep them in memory while the next frame is read.
+        yield parts[0], parts[1] or None, True
 
 
 def _check_sizes(data_bytes: int, attachment_bytes: int) -> None:

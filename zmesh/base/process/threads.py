@@ -85,6 +85,7 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
                 while True:
                     call = calls.popleft()
                     call()
+                    del call  # Free the call's arguments before the slot is released.
             slots.release()
             # A call may have been queued just before the release, when ``submit`` found no free slot.
             if not calls:
