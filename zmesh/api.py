@@ -28,10 +28,6 @@ from zmesh.base.process.loop import event_loop_name, run
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
-from zmesh.client.areas.agents import AsyncRegistry, BlockingRegistry
-from zmesh.client.async_client import AsyncClient
-from zmesh.client.blocking import BlockingClient, connect
-from zmesh.client.topics.blocking import BlockingSubscription, BlockingTopic
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
     AddressInUse,
@@ -95,6 +91,7 @@ from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic
 
 if TYPE_CHECKING:
+    from zmesh.client.areas.agents import AsyncRegistry, BlockingRegistry
     from zmesh.client.areas.blocking_state import (
         BlockingCounter,
         BlockingFlag,
@@ -109,8 +106,11 @@ if TYPE_CHECKING:
         BlockingStrongValue,
         BlockingTransaction,
     )
+    from zmesh.client.async_client import AsyncClient
+    from zmesh.client.blocking import BlockingClient, connect
     from zmesh.client.blocking_jobs import BlockingJobs
     from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
+    from zmesh.client.topics.blocking import BlockingSubscription, BlockingTopic
     from zmesh.coordinator.coordination import Coordination, Holder
     from zmesh.coordinator.keyed.client import KeyedAgents
     from zmesh.coordinator.keyed.runner import KeyedAgent
@@ -147,7 +147,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the names for shared state, coordination and functions on first use."""
+        """Import the names for shared state, coordination, clients and functions on first use."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return find(name, _LATE_MODULES)
@@ -167,6 +167,10 @@ _LATE_MODULES = (
     "zmesh.coordinator.keyed.runner",
     "zmesh.coordinator.keyed.client",
     "zmesh.coordinator.coordination",
+    "zmesh.client.areas.agents",
+    "zmesh.client.async_client",
+    "zmesh.client.blocking",
+    "zmesh.client.topics.blocking",
     "zmesh.functions.decorator",
     "zmesh.functions.middleware",
     "zmesh.functions.remote",

@@ -47,6 +47,7 @@ def test_a_plain_node_and_a_script_that_publishes_stay_within_their_budgets(tmp_
     assert "zmesh.node.assembly" in by_node
     assert len(own_modules(by_node)) <= MAX_NODE_MODULES
     assert by_node.isdisjoint(["zmesh.functions.jobs.execution", "zmesh.functions.actors.host"])
+    assert by_node.isdisjoint(["zmesh.client.async_client", "zmesh.client.blocking"])
     assert by_node.isdisjoint(["aiohttp", "cryptography", "numpy", "pydantic", "spake2", "starlette", "zoneinfo"])
 
     by_script = set(script.stdout.split())
