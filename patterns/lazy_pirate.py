@@ -50,6 +50,7 @@ def client_socket(
         options=options,
         max_frame_bytes=max_frame_bytes,
         accepts_errors=True,
+        # If a codec decodes the reply, a large frame can be received as a memoryview, without a copy.
         gives_views=codec.has_values,
     )
 
@@ -185,7 +186,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         check_times(timeout_s=timeout_s)
         check_counts(tries=tries)
         self.state = STATES.first
-        self.refused = 0
+        self.refused = 0  # This counts invalid or unexpected replies.
         self._timeout_s = timeout_s
         self._tries = tries
         self._is_numbered = is_numbered

@@ -3,6 +3,9 @@
 A token is either a bearer secret for the HTTP gateway, or a CURVE key for the ZeroMQ gateway (``Token.is_key``). Tokens
 are stored in this machine's files, so in a shell the ``*_on_disk`` functions do all the work. The async functions serve
 the same commands at a node's prompt.
+
+A command's parameters are named after its flags: ``valid`` is the token's lifetime in seconds, ``role`` lists its
+policy roles, and ``may`` lists the permissions to which it is restricted.
 """
 
 from __future__ import annotations
@@ -163,6 +166,7 @@ def _curve_key_reports(
     token: Token, secret: str, server_key: str, key_format: str | None, lines: Sequence[str]
 ) -> list[Report]:
     """Report CURVE keys as variables such as ``CURVE_SERVERKEY``, followed by the explanatory ``lines``."""
+    # For a CURVE token, ``digest`` holds the public key itself.
     keys = {"server_key": server_key, "public_key": token.digest.decode()}
     if secret:
         keys["secret_key"] = secret
@@ -293,6 +297,7 @@ def revoke_on_disk(settings: ClientSettings, name: str) -> list[Report]:
 
 def _revoke(config: NetworkConfig, name: str) -> list[Report]:
     tokens = _tokens(config)
+    # A name with a slash, such as "desk/2", belongs to a further node of this machine.
     machine = ", ".join(each for each in keystore_of(config).names() if "/" not in each) or socket.gethostname()
     try:
         is_key = any(each.name == name and each.is_key for each in tokens.known().values())

@@ -67,6 +67,7 @@ def find(name: str, modules: Iterable[str]) -> object:
     """Load the modules in order until one has the public class or function with this name, and return it."""
     for module in modules:
         found = getattr(load(module), name, None)
+        # ``@exported_from`` gives each public definition the module name "zmesh".
         if getattr(found, "__module__", None) == "zmesh":
             return found
     raise AttributeError(f"no module of zmesh defines {name!r}")
@@ -97,6 +98,7 @@ def _import_without_gc(name: str) -> ModuleType:
         if was_enabled:
             allocations, _, _ = gc.get_count()
             threshold, _, _ = gc.get_threshold()
+            # If the program has frozen objects itself, ``unfreeze`` would undo that.
             if allocations > threshold and not gc.get_freeze_count():
                 # A collection is due. These two calls avoid it, by moving all objects to the oldest generation
                 # unexamined.
@@ -119,7 +121,15 @@ def _import_without_gc(name: str) -> ModuleType:
 #     after this module       has run already      finds the module's lock held by this thread
 #     while our hook waits    does not run         must take the lock, because the module's "after" hook releases it
 #
-# The flags below are true in the last two cases. Both locks are private, so one that a new Python lacks is skipped.
+# In the second case, waiting with the lock of ``logging`` could deadlock, because the other thread's import may create
+# a logger. So that reentrant lock goes through three steps:
+#
+# 1. ``_undo_logging_hook`` releases it before we wait.
+# 2. ``_try_lock_imports`` takes it for us. ``_after_fork`` releases this hold.
+# 3. ``_redo_logging_hook`` takes it a second time. The "after" hook of ``logging`` releases this hold.
+#
+# The flags below are true in the table's last two cases. Both modules' locks are private, so a lock that a new Python
+# lacks is skipped.
 _IS_LOGGING_IMPORTED_LATER: Final = "logging" not in sys.modules
 _IS_EXECUTOR_IMPORTED_LATER: Final = "concurrent.futures.thread" not in sys.modules
 _held_during_fork: Final = ExitStack()
@@ -177,7 +187,8 @@ def _try_lock_imports(*, is_overdue: bool) -> bool:
 def _undo_logging_hook() -> None:
     """Release the lock that the hook of ``logging`` has taken. The import that we wait for may need it for a logger.
 
-    Every attempt repeats this, because a module is briefly missing from ``sys.modules`` at the end of its import.
+    Every attempt repeats this, because an earlier one may not have found ``logging``: a module is briefly missing from
+    ``sys.modules`` at the end of its import.
     """
     if _IS_LOGGING_IMPORTED_LATER:
         _release_if_held(getattr(sys.modules.get("logging"), "_lock", None))

@@ -4,6 +4,8 @@ A *record* is one message, request or reply, and a *frame* is a batch of records
 number of bytes that a sender may send before the receiver allows more.
 
 Both ends of a link enforce the limits, so a change needs a new wire version.
+
+The module also has ``DefaultTimeout``, which marks a time limit as a default.
 """
 
 from __future__ import annotations
@@ -24,10 +26,11 @@ FRAME_BYTES: Final = 64 * KIB
 # throughput, 64 gave 60 %, and full frames of 64 KiB gave 85 %.
 ANSWERS_IN_FRAME: Final = 256
 
-# A payload up to this size is copied into its frame. A larger one is sent as its own part, which saves two copies.
+# A payload up to this size is copied into its frame. A larger one is sent as an *attachment*: a separate part of the
+# multipart message. That saves two copies.
 INLINE_BYTES: Final = 16 * KIB
 
-# A longer payload is split into chunks of this size, so that other messages can be sent in between.
+# A longer attachment is split into chunks of this size, so that other messages can be sent in between.
 ATTACHMENT_BYTES: Final = MIB
 
 # The last or only chunk may be slightly larger. A payload is often an array of whole MiB plus a small header, and would
@@ -63,7 +66,8 @@ MESSAGE_ID_BYTES: Final = 200
 # A PUB/SUB topic consists of "g", the group's name, and a NUL byte.
 MAX_TOPIC_BYTES: Final = GROUP_NAME_BYTES + 2
 
-# Record numbers, byte offsets and incarnations are signed 64-bit, so that the sum of two always fits into MessagePack.
+# Record numbers, byte offsets and incarnations have 63 bits, so that the sum of two fits into MessagePack's unsigned
+# 64-bit integer.
 MAX_NUMBER: Final = (1 << 63) - 1
 MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
 

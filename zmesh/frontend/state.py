@@ -8,6 +8,9 @@ leave several values, called *siblings*. A vector clock tells which of them a wr
 
 A weak key can hold an ordinary value and CRDTs, such as a counter, side by side. Its *contents* are a dict with one
 entry for each such *kind*.
+
+A value that JSON cannot hold unchanged, such as an array, is stored *packed*, as MessagePack. ``readable_bytes`` and
+``readable_value`` convert such values for clients, and have nothing to do with the right to read.
 """
 
 from __future__ import annotations
@@ -287,7 +290,7 @@ class ClientState:
         try:
             siblings_seen = await self._state.siblings(key) if self._state.may_read(key) else None
         except Refused:
-            # The present value is sealed for other nodes.
+            # The present value is encrypted for other nodes only.
             if self.may_read(key):
                 raise
             siblings_seen = None
@@ -366,6 +369,7 @@ class ClientState:
         try:
             yield None if revision is None else zmesh.Fence(key, revision)
         except LockLost:
+            # The store raises ``LockLost`` for any fence that no longer holds, even without a lock.
             raise ValueChanged(f"{key!r} has changed since you read it: read it again") from None
 
     async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:

@@ -1,6 +1,9 @@
 """Builds the ``ReceivedMessage`` objects that handlers get, from the records of a frame.
 
 The functions return iterators, so a message is created only when its agent is ready for it.
+
+A *record group* is consecutive records that share one header. ``first`` is the number of its first record. An
+``Origin`` says where messages come from: one session of a node, with the prefix of their ids.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import classes_header
 
-# This table is indexed by the message type on the wire. A sealed (end-to-end encrypted) message adds ``SEALED`` to its
-# type, so the table lists all types twice.
+# This table is indexed by the message type on the wire. A sealed (end-to-end encrypted) message adds the number of
+# types to its type, so the table lists all types twice.
 MESSAGE_TYPES = tuple(MessageType) * 2
 PRIORITIES = tuple(MessagePriority)
 
@@ -71,6 +74,7 @@ def received_messages(
     )
 
 
+# The table has the last three hexadecimal digits of a message id, from "000" to "fff".
 _LOW_COUNT: Final = 0x1000
 _LOW_DIGITS: Final = [f"{number:03x}" for number in range(_LOW_COUNT)]
 
@@ -96,6 +100,7 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
 def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages of a record group of stream requests, each with the offset at which its stream begins."""
     messages = received_messages(record_group, first, timestamp, origin)
+    # In stream requests, the field ``correlations`` carries the offsets.
     for message, offset in zip(messages, record_group.correlations or (), strict=True):
         message._is_stream = True
         message._offset = offset
@@ -118,12 +123,12 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
     for number, payload, message_id in zip(count(first), record_group.payloads, ids):
         # Most messages have the same head as the previous one, which need not be parsed again.
         if not (head and payload.startswith(head)):
-            name, _, content = payload.partition(b"\0")
+            name, _, rest = payload.partition(b"\0")
             # The key ends at ``key_end``. If the head is truncated, the message gets an empty payload.
-            key_end = 1 + content[0] if content else 0
+            key_end = 1 + rest[0] if rest else 0
             group = name.decode("utf-8", "replace")
-            key = content[1:key_end].decode("utf-8", "replace")
-            head = payload[: len(name) + 1 + key_end] if 0 < key_end <= len(content) else b""
+            key = rest[1:key_end].decode("utf-8", "replace")
+            head = payload[: len(name) + 1 + key_end] if 0 < key_end <= len(rest) else b""
         content = payload[len(head) :] if head else b""
         yield ReceivedMessage(
             from_agent,
@@ -131,7 +136,7 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
             content,
             message_type,
             timestamp,
-            0,
+            0,  # no ttl
             priority,
             message_id,
             record_group.encoding,
@@ -158,11 +163,11 @@ def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Ite
     for record in records:
         yield ReceivedMessage(
             record.from_agent,
-            None,
+            None,  # no particular receiver
             record.payload,
             MessageType.BROADCAST,
             record.timestamp,
-            0,
+            0,  # no ttl
             MessagePriority.NORMAL,
             f"{origin.id_prefix}{record.number:x}",
             record.encoding,

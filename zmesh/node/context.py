@@ -154,7 +154,7 @@ class Context(ContextParameter):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the call or job has been cancelled. A job that only moves to another worker has not."""
+        """Whether the call or job has been cancelled. A job that only moves to another worker is not cancelled."""
         return self._call.is_cancelled
 
     @property
@@ -257,6 +257,7 @@ class Context(ContextParameter):
         self, step_id: str | None, retry_policy: RetryPolicy, work: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Coroutine[Any, Any, Any]:
         self._check_loop("step")
+        # ``load_small`` is a cached import.
         return self._call.step(load_small("zmesh.functions.steps").Step(work, args, kwargs, step_id, retry_policy))
 
     @overload

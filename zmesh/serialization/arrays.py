@@ -25,7 +25,7 @@ from zmesh.serialization.mismatch import Mismatch
 # The MessagePack extension type of an array's bytes.
 ARRAY_BYTES: Final = 1
 # One value may have this many empty rows, as in the shape ``(1000, 0)``. They take no room in MessagePack, but each
-# becomes a list in JSON.
+# becomes a list in JSON. ``wire.py`` enforces the limit.
 MAX_EMPTY_ROWS: Final = 100_000
 # An array of strings pads each string to the longest. That may increase their size by at most this factor.
 MAX_PADDING: Final = 64
@@ -114,6 +114,7 @@ def packed(array: Any) -> dict[str, Any]:
 
 def empty_rows(shape: Sequence[int]) -> int:
     """The number of lists within the JSON of an array that has no items."""
+    # The running products count the lists at each depth: the shape (2, 3, 0) has 2 + 6 of them.
     return sum(accumulate(shape, mul)) if 0 in shape else 0
 
 
@@ -144,6 +145,7 @@ def read_array(value: Any, scalar_type: Any = None) -> Any:
 
     # The array has another item type than the declared one. Convert it, but only if nothing is lost.
     refusal = f"expected an array of {scalar_type.__name__}, got one of {array.dtype}"
+    # ``sctypeDict`` has the concrete types, such as float32, but no families, such as ``numpy.floating``.
     is_number = scalar_type in numpy.sctypeDict.values() and numpy.dtype(scalar_type).kind in "iufc"
     if not (is_number and numpy.can_cast(array.dtype, scalar_type)):
         raise Mismatch("", refusal)
@@ -187,6 +189,7 @@ def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
     for axis in reversed(range(len(shape))):
         size = shape[axis]
         items = [items[row * size : (row + 1) * size] for row in range(math.prod(shape[:axis]))]
+    # The outermost axis has left a single row, which is the whole array.
     return items[0]
 
 
@@ -289,8 +292,8 @@ def _check_floats(items: list[Any], array: Any, *, has_integers: bool) -> None:
             raise OverflowError(f"{items[index]:.3e}")
     if not has_integers:
         return
-    digits = numpy.finfo(array.dtype).nmant + 1
-    for index in numpy.flatnonzero(abs(array) >= 2.0**digits).tolist():
+    mantissa_bits = numpy.finfo(array.dtype).nmant + 1
+    for index in numpy.flatnonzero(abs(array) >= 2.0**mantissa_bits).tolist():
         number = items[index]
         if type(number) is int and number != int(array[index].real):
             import decimal

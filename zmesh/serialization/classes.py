@@ -9,6 +9,8 @@ module, so a sender cannot make the receiver build a class that its annotation d
 
 Two classes are *twins* if they are encoded alike, such as ``Cat(name)`` and ``Dog(name)``. A receiver of ``Cat | Dog``
 cannot tell twins apart by their fields, so the sender names them too.
+
+A ``Type`` is a resolved annotation, and a ``Record`` is the ``Type`` of a class with fields (``graph.py``).
 """
 
 from __future__ import annotations
@@ -152,8 +154,9 @@ def type_of(cls: Any, declared: Record | None = None) -> Type | None:
 
 
 def record_of(cls: Any, declared: Record | None = None) -> Record | None:
-    """Like ``type_of``, but return the node that lists the fields of the class, or None if there is none."""
+    """Like ``type_of``, but return the ``Record`` that lists the fields of the class, or None if there is none."""
     kind = type_of(cls, declared)
+    # ``core`` is the type without any aliases and metadata around it.
     return kind.core if kind is not None and isinstance(kind.core, Record) else None
 
 
@@ -185,6 +188,7 @@ def warn_of_undeclared_attributes(value: object) -> None:
 def are_twins(one: Record, other: Record) -> bool:
     """Whether the maps of two classes have the same keys, and no tag or ``Literal`` tells them apart."""
     for record in (one, other):
+        # A root model of pydantic is encoded as its only field.
         is_map = not (record.is_array or record.is_root)
         if not is_map or record.flavor is Flavor.TYPED_DICT:
             return False

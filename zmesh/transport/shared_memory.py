@@ -75,13 +75,14 @@ class SharedMemoryWriter:
         slot = self._take(size)
         if slot == NO_SLOT and used:
             # The loop above stops at a slot whose view the receiver keeps, although later slots may be free.
-            self._release_all()
+            self._reclaim_freed_slots()
             slot = self._take(size)
         if slot == NO_SLOT:
             return NO_SLOT
         memory[slot] = 1
         used.append(slot)
         start = _OFFSETS[slot]
+        # The frame's large part must begin the slot, where copying is fast (see ``_MARGIN_BYTES``).
         for part in (*parts[1:], parts[0]):
             end = start + len(part)
             memory[start:end] = part
@@ -98,7 +99,7 @@ class SharedMemoryWriter:
     def _release(self, slot: int) -> None:
         self._free[_SIZE_CLASSES[slot]].append(slot)
 
-    def _release_all(self) -> None:
+    def _reclaim_freed_slots(self) -> None:
         # The deque must be changed in place, because ``write`` holds a reference to it.
         used = self._used
         for _ in range(len(used)):

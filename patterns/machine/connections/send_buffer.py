@@ -37,6 +37,7 @@ class SendBuffer:
         peer = frames[0] if self._is_router else b""
         if peer in self._queues:
             self._flush_peer(peer)
+        # Send directly only if none of the peer's messages is left in the buffer, to keep their order.
         if peer not in self._queues:
             with suppress(zmq.Again):
                 self._send(frames)

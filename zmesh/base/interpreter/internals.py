@@ -2,7 +2,8 @@
 
 zmesh resumes an interrupted job by *replay*: it runs the job's function again, and feeds it the recorded results. For
 that, it must see what each task waits for, and which call has created a timer or a task. asyncio has no public API for
-this.
+this. ``LoopHooks`` (``functions/jobs/replay/timing/tasks.py``) intercepts those calls on the event loop, and uses this
+module to inspect them.
 
 A new Python may change these details. Some are needed to replay a job, and replay would silently go wrong without them,
 so ``check_replay_support`` refuses to run jobs if one is missing. The others are less critical: if one of them is
@@ -42,7 +43,7 @@ _ASYNCIO_API: Final = {f"asyncio.{name}" for name in ("tasks", "taskgroups", "ti
 _TIMER_FUNCTIONS: Final = ("sleep", "wait", "wait_for")
 # Replay recognizes the frames of these functions by their names, so they must be written in Python.
 _NAMED_FUNCTIONS: Final = (*_TIMER_FUNCTIONS, "create_task", "to_thread", "Event.wait", "Condition.wait")
-LABEL_PREFIX: Final = "job "  # This begins the name of each frame that zmesh puts below a job's code.
+LABEL_PREFIX: Final = "job "  # This begins the name of each frame in which zmesh wraps a job's code.
 
 
 def check_replay_support(function: str) -> None:
@@ -150,6 +151,7 @@ def asyncio_frames(depth: int = 2) -> list[FrameType] | None:
 
 def future_function(frame: FrameType) -> str:
     """Return the name of the asyncio function that creates a future, or "" for an ``Event`` or a ``Condition``."""
+    # Libraries use these two classes to wait for I/O, so replay must leave their futures alone.
     return "" if frame.f_code.co_qualname.startswith(("Event.", "Condition.")) else frame.f_code.co_name
 
 

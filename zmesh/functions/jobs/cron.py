@@ -45,7 +45,7 @@ class Cron:
         seconds_field, *other_fields = fields
         self._minutes = " ".join(other_fields)
         self._seconds = sorted(CronSim(f"{seconds_field} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
-        # This call raises ``UsageError`` if the expression matches no date.
+        # This call raises ``UsageError`` if the expression matches no date. Its start time is arbitrary.
         self.next_after(DAY_MS)
 
     def next_after(self, time_ms: int) -> int:
@@ -115,6 +115,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
     spans: Annotated[tuple[tuple[int, int], ...], Meta(min_length=1)]
     # This is the scheduled time of the last run that was started.
     last_ms: int = 0
+    # This many runs could not start before the next one was due.
     skipped: int = 0
 
     @classmethod

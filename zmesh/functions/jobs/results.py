@@ -3,6 +3,8 @@
 Only the worker has the function's return type, which decides about aliases, secrets and custom serializers in JSON.
 So the worker writes the JSON that a call would give, and any node can return it later. For most results, that JSON is
 just the MessagePack converted without a type, and is not stored.
+
+One key of the Raft store holds up to ``VALUE_BYTES``. A larger value is split into *chunks* when it is written.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
     If only the JSON fails, its error is stored instead of raised, because Python programs can still read the result.
     """
     packed = checked_size(signature.write_result(value, as_json=False), f"the result of {signature.name}")
+    # If the return type cannot influence the JSON, any node can derive it from the MessagePack.
     if signature.has_untyped_json(value):
         return StoredResult(packed, None)
     try:
@@ -72,6 +75,7 @@ def _stored_json(json: bytes, packed_bytes: int) -> bytes:
         compressed = zlib.compress(json)
         if len(compressed) <= min(MAX_INLINE_BYTES, MAX_COMPRESSED_BYTES - packed_bytes):
             return COMPRESSED + compressed
+    # The JSON is returned whole here, and is split when it is written.
     if len(json) < MAX_CHUNKS * VALUE_BYTES:
         return PLAIN + json
     text = (

@@ -1,6 +1,6 @@
 """What callers see of a job: its id, state, status and steps.
 
-Attached clients import this module, so it must stay free of asyncio and of the Raft store. The names of the fields
+Clients import this module, so it must stay free of asyncio and of the Raft store. The names of the fields
 are part of the stored format of ``records.py``.
 """
 
@@ -282,4 +282,5 @@ def checked_id(job_id: object) -> str:
         raise UsageError(
             f"a job id must be a string of 1 to {MAX_ID_CHARS} printable characters without '/', not {job_id!r:.100}"
         )
+    # Return a plain ``str`` even for a subclass that overrides ``__str__``, such as an enum.
     return str.__str__(job_id)

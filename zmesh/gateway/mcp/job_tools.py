@@ -4,6 +4,9 @@ Every client can use the tool ``job``. A client that supports MCP's task extensi
 it polls. When the job asks a question, that client gets a *form* to show to its user.
 
 ``zmesh mcp`` imports this module before the library is loaded, so states are compared as strings.
+
+``job.found`` is a job's status at the time when it was looked up or started. ``Raw`` is undecoded JSON, and ``linked``
+resolves the ``$ref`` entries of a JSON schema.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ KEPT_MS: Final = 7 * 24 * 3600 * 1000
 # Lists, tracebacks and logs are cut to these sizes, to leave room in a model's context.
 MAX_LISTED_JOBS: Final = 20
 MAX_DIAGNOSIS_CHARS: Final = 2000
+# These two notes tell the assistant what to do next.
 FOLLOW: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
 )
@@ -53,6 +57,7 @@ ANSWER: Final = (
 # A form has only this field, unless the question asks for a class whose fields are all simple.
 FIELD: Final = "answer"
 
+# A failed job is a "completed" task with an error as its result. MCP keeps "failed" for errors of the protocol.
 _TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "completed", "cancelled": "cancelled"}
 _SIMPLE: Final = ("string", "number", "integer", "boolean")
 _FORM_KEYS: Final = ("type", "title", "description", "default", "enum", "minimum", "maximum", "minLength", "maxLength")
@@ -207,6 +212,7 @@ def _value_of(answer: str | Raw, schema: Json | None) -> Raw:
     wanted = linked(schema or {})
     if isinstance(answer, str):
         return coerce_text(answer, wanted)
+    # If a string is wanted, 42 becomes "42".
     return raw_of(compact(answer).decode()) if accepts_only_strings(wanted) else answer
 
 
@@ -292,6 +298,7 @@ async def _update(job: ClientJob, responses: Raw) -> None:
     fields = fields_of(response, ("action", "content"))
     action = decoded(fields["action"]) if "action" in fields else None
     content = fields.get("content", EMPTY_OBJECT)
+    # In MCP, "decline" is the user's refusal, whereas "cancel" only means that the form was closed.
     if action == "decline":
         await job.cancel()
     elif action == "accept":

@@ -6,6 +6,10 @@ journal when they are needed. Deletions are written lazily: if a crash loses one
 again, which at-least-once delivery allows.
 
 A message has *ended* when it needs no further attempt. A *tick* is one iteration of the event loop.
+
+The *outbox* has the durable messages that this node sends, and the *inbox* those that it has received. A ``StoredSpan``
+is a row with its contents. The state machines of the two sides refer to its messages by ranges of numbers: a
+``SentSpan`` in the outbox, and a ``ReceivedSpan`` in the inbox.
 """
 
 from __future__ import annotations
@@ -30,7 +34,9 @@ CACHED_BYTES: Final = 16 * 1024 * 1024
 # A failing disk is retried at this interval.
 RETRY_S: Final = 1.0
 GATHER_S: Final = 0.02  # A busy node batches its deletions for this long, so that most commits change fewer pages.
-# With this many uncommitted deletions, each further attempt is committed before its handler starts.
+# First attempts are normally not recorded. After a crash, the node therefore assumes that any of the
+# ``COUNTED_AT_START`` oldest messages of a sequence may have been running. Handled messages that were not deleted use
+# up that number. So with this many uncommitted deletions, each further attempt is committed before its handler starts.
 MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2
 MAX_GATHERED: Final = MAX_UNCOMMITTED // 8  # A batch of this many deletions is written without waiting for more.
 READ_AHEAD: Final = 128  # Up to this many spans of a sequence are read together.
@@ -222,7 +228,7 @@ class InboxSpans:
             return []
         oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
         earlier = (other for other in oldest if other.timestamp_ms < stored.timestamp_ms)
-        # A span has a proof of its sender only if another node has forwarded it.
+        # One of the two spans must have been forwarded. Only such a span carries a proof of its original sender.
         return [other for other in earlier if has_proof(other) or has_proof(stored)]
 
     def ids_of(self, span: ReceivedSpan) -> list[str]:
@@ -319,7 +325,8 @@ class InboxUpdates:
         # While the node is leaving, a failed transaction is not repeated.
         self.is_leaving = False
         self._ended = EndedMessages()
-        # These attempt counts, keyed by row, have yet to be written.
+        # These attempt counts have yet to be written. Each is for one message, so its key is ``StoredSpan.row_of``: the
+        # row that the message would have as a span by itself.
         self._attempts: dict[int, int] = {}
         self._writing: EndedMessages | None = None
         # The event is set while no deletion is being written.
@@ -355,12 +362,13 @@ class InboxUpdates:
                 self._ended.obsolete_attempts.append(stored.row_of(number))
 
         if failure is not None:
+            # One entry covers the first message, and ``more`` messages after it.
             self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, more=count - 1))
         if not is_row_finished:
             self._ended.shortened[stored.row] = stored
         elif failure is None or span.last < stored.last:
-            # If the row's last message becomes a dead letter, storing that letter already deletes the row. Deleting the
-            # row again here could remove the message after a replay has put it back.
+            # Delete the finished row. The exception is a row whose last message becomes a dead letter, because storing
+            # that letter deletes the row. A second deletion could remove the message after a user has requeued it.
             self._ended.spans.append(stored)
         if self._must_write_now:
             self._write_soon()

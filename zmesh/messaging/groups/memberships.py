@@ -1,7 +1,10 @@
 """``Memberships``: how the agents of this node join and leave groups.
 
-A *topic* is the name in bytes under which this node subscribes to a group. A publisher may *retain* its latest messages
-for agents that join later. Throughout this module, ``last`` is how many of those the joining agent wants.
+A *topic* is the name in bytes under which this node subscribes to a group. Its first byte tells the kind of
+subscription, such as ``PATTERN`` or ``CONFLATED``. A *feed* is the subscription to one topic at one publishing node.
+
+A publisher may *retain* its latest messages for agents that join later. ``last`` is how many of those the joining agent
+wants, and a *replay* fetches them.
 """
 
 from __future__ import annotations
@@ -89,7 +92,10 @@ class Memberships:
         announce_agent: Callable[[int], None],
         peers: InitialSync,
     ) -> None:
-        """Create the subscribing side. ``announce_agent(agent_id)`` tells the mesh an agent's queue groups."""
+        """Create the subscribing side. ``announce_agent(agent_id)`` tells the mesh an agent's queue groups.
+
+        ``away`` has the peers that are dead or have left. ``record`` is what this node announces to all members.
+        """
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._mailboxes = plane.mailboxes
@@ -101,12 +107,15 @@ class Memberships:
             runtime, plane.mailboxes, members, unicast, publisher.conflating_publisher
         )
         self.observers = Observers(plane, unicast)
+        # ``subscriptions`` holds the feeds and the replays.
         self.subscriptions = Subscriptions(
             runtime, links, plane.mailboxes, members, self.conflating, self.observers, unicast, trees.position_of
         )
+        # ``connections`` decides to which publishers this node connects. In a large (*wide*) mesh, that is not all.
         self.connections = PublisherConnections(
             runtime, unicast, self.subscriptions, self.observers, away, record.set_subscriptions
         )
+        # ``new_queues`` waits until the publishers know that this node serves a queue group.
         self.new_queues = NewQueues(runtime, unicast, queues, self.connections)
         self.started_at = runtime.clock()
         # This maps an agent id to ``{group name: queue name}``, for the queue groups that the agent has joined.
@@ -145,6 +154,7 @@ class Memberships:
         if hint:
             logger.warning("%s", hint)
         if queue is not None:
+            # For a queue group, the wait is a separate call: ``wait_until_queue_is_known``.
             self._join_queue(agent, group, queue, last)
             return
         self._leave_queue(agent, group)
@@ -154,6 +164,7 @@ class Memberships:
             await self._wait_for_peers()
             await self._wait_for_publishers(agent.agent_id, topic, last)
         finally:
+            # Publishers that have not confirmed yet are asked to start the subscription at this moment.
             self.connections.joined(topic)
 
     async def wait_until_queue_is_known(self, agent_id: int, group: str) -> None:
@@ -211,6 +222,7 @@ class Memberships:
         mailbox = self._mailboxes.get(replay.agent_id)
         has_handler = mailbox is not None and mailbox.has_handler
         while not replay.done.is_set():
+            # A paused replay has delivered bytes that are still unread, and no timeout running.
             is_paused = replay.machine.held_bytes > 0 and replay.machine.next_deadline() is None
             if is_paused and not has_handler:
                 return
@@ -229,23 +241,26 @@ class Memberships:
         def subscribe() -> None:
             if subscribed.done():
                 return
+            # Announce the subscription, and connect to its publishers.
             self.connections.joining(group)
             if not is_conflated:
                 self.subscriptions.replay(topic_of(group), agent_id, last)
                 topic = self._members.join(agent_id, group, last)
-                other = conflated_topic_of(group)
+                replaced_topic = conflated_topic_of(group)
+                # Report an incident if this node now has more patterns than publishers accept.
                 self._members.check_patterns()
                 self._publisher.deliver_retained(group, agent_id, last)
             elif agent_id in self._mailboxes:
                 topic = self.conflating.join(agent_id, group, last)
-                other = topic_of(group)
+                replaced_topic = topic_of(group)
             else:  # The agent has just been closed.
                 subscribed.set_result(None)
                 return
             self.subscriptions.subscribe(topic)
             subscribed.set_result(None)
             # An agent cannot be in a group both with and without ``newest=True``. The new membership replaces the old.
-            self._remove_member(agent_id, other)
+            self._remove_member(agent_id, replaced_topic)
+            # Only the replays of topics that the agent has left are stopped.
             self.subscriptions.stop_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
@@ -327,6 +342,7 @@ class Memberships:
         return self._release_topic(topic) if was_last else []
 
     def _release_topic(self, topic: bytes) -> list[str]:
+        # The incident about too many patterns may be over now.
         self._members.check_patterns()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
         self.connections.left(topic)

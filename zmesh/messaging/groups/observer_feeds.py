@@ -1,6 +1,10 @@
 """Sends published messages to observers (docs/spec/05-broadcast.md).
 
 An observer watches a group's messages without slowing the publishers down. The receiving side is in ``observers.py``.
+
+An ``ObservedFrame`` begins with its *position*: the observer, the group, the publisher's incarnation, and the number of
+its first message. The count of messages follows, and then the encoded frame as ``data``. A payload that is not inside
+``data`` is in ``body``.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ MAX_BYTES_PER_S: Final = 20_000_000
 # To bound its memory use, a publisher limits the observers per peer, and the number of groups that it keeps track of.
 MAX_OBSERVERS_PER_NODE: Final = 100
 MAX_GROUPS: Final = 10_000
+# Sending pauses for this long after the observer's node was lost.
 RETRY_S: Final = 1.0
 
 
@@ -231,6 +236,7 @@ class ObserverFeed:
         is_allowed = self._charge_and_authorize(frame)
         if not is_allowed:
             return
+        # If the frame is not small, its bulk is sent apart from its header.
         body = frame.body or frame.data
         if self._is_inline(frame):
             self._unicast.send_control(self.node_id, frame)
@@ -254,6 +260,7 @@ class ObserverFeeds:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
+        # These peers are dead or have left.
         self._away = away
         self._matching: dict[str, list[ObserverFeed]] = {}
 

@@ -1,6 +1,9 @@
 """Queue groups: subscribers that share a topic's messages, so that each message goes to only one of them.
 
 The registry lists the queue groups that each agent has joined. See docs/design/05-routing.md.
+
+In this module, ``group`` is the topic that a message is published to. ``queue`` identifies a queue group, as a pair of
+a topic or pattern and a queue name, such as ``("orders.*", "billing")``.
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ class Queues:
 
     For each queue group of a topic, this class chooses one of three ways. The ``QueueSender`` sends the message now; or
     the publisher waits until it can be sent; or the message is *deferred*, which means that ``DeferredMessages`` keeps
-    it on this node and sends it later.
+    it on this node and sends it later. It has two methods for that: ``defer`` keeps a message until a member has room,
+    and ``hold`` keeps it until a member is reachable.
 
     Each sent message occupies one of the sender's limited *slots* until a member has handled it.
     """
@@ -46,7 +50,9 @@ class Queues:
         self._registry = registry
         # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
         self.of = registry.table.index.queues_of
+        # ``append`` adds a payload to the outbox of a route, and may wait for room there.
         self.sender = QueueSender(plane, registry, router, append)
+        # ``cycles`` limits the work that a handler may create for its own agent.
         self.deferred = DeferredMessages(plane, registry, router, cycles, self.sender)
         plane.runtime.on_close.append(self._close)
 
@@ -67,16 +73,18 @@ class Queues:
         Waits while too many earlier messages are unhandled. Returns a ``QueuedMessage`` for each queue group.
         """
         tracing = self._runtime.tracing
-        encoded = key.encode()
-        # The envelope consists of the group's name, a zero byte, the key's length in one byte, the key and the payload.
-        envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
+        key_bytes = key.encode()
+        # The envelope consists of the topic's name, a zero byte, the key's length in one byte, the key and the payload.
+        envelope = b"%b\0%c%b%b" % (group.encode(), len(key_bytes), key_bytes, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
-        # If the caller is a message handler, this is the mailbox of its agent.
+        # ``OWNER`` is a context variable that is set within message handlers. If a handler is publishing, find the
+        # mailbox of its agent.
         handler_mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
-            # A member's handler must not wait for room in its own queue group.
+            # A handler that publishes to its own queue group must not wait for room there, because room may appear only
+            # when that handler returns.
             if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
                 await self.deferred.defer(handler_mailbox, message)
                 queued.append(message)
@@ -90,8 +98,8 @@ class Queues:
                 queued.append(message)
                 continue
 
-            # The handler of a queue group member takes a slot even beyond the limit. Waiting could deadlock, because
-            # the messages in that member's own mailbox may occupy all slots.
+            # Take a slot. A handler whose agent has joined any queue group (``queues_of``) takes one even beyond the
+            # limit. Waiting could deadlock, because the messages in that agent's own mailbox may occupy all slots.
             if self.sender.has_free_slot or (handler_mailbox is not None and self.deferred.queues_of(handler_mailbox)):
                 self.sender.take_slot()
             else:
@@ -99,6 +107,7 @@ class Queues:
             try:
                 is_sent = await self.sender.send(message)
             except BaseException:
+                # Ending a message also frees its slot.
                 self.sender.end(message)
                 raise
 

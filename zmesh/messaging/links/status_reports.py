@@ -83,13 +83,15 @@ class MessageReports:
         if identity is None:
             loss = loss_log.find("", 0, message_id)
             return _lost(loss) if loss is not None else report_with(UNKNOWN, UNKNOWN_ID)
+        # The prefix is the id without its last number. All messages of a session share it.
         prefix = message_id[: message_id.rindex(":") + 1]
+        # The message may have been published, so also search those that a newer one has superseded.
         loss = loss_log.find(prefix, identity.number, is_published=True)
         if loss is not None:
             return _lost(loss)
         here = self._runtime.node_id
-        for published in self.topics:
-            if (found := published(identity, prefix)) is not None:
+        for report_on_topic in self.topics:
+            if (found := report_on_topic(identity, prefix)) is not None:
                 return found
         if identity.sender == here and identity.receiver != here:
             return self._as_sender(identity, prefix)
@@ -117,6 +119,8 @@ class MessageReports:
         outbox: Outbox | None = self._links.by_node.get(identity.sender)
         if identity.sender == self._runtime.node_id:
             outbox = self._local
+        # All messages with a number below ``received`` have arrived. Their session may have ended, or be the current
+        # one.
         received, origin = self._links.ended_sessions.received(prefix)
         if outbox is not None and outbox.origin.id_prefix == prefix:
             received = outbox.received_below
@@ -134,7 +138,7 @@ class MessageReports:
 
 
 def report_with(state: str, detail: str) -> MessageReport:
-    return MessageReport(0, state, "", 0, detail)
+    return MessageReport(ticket=0, state=state, cause="", when_ms=0, detail=detail)
 
 
 def _lost(loss: Loss) -> MessageReport:

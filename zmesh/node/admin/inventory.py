@@ -4,6 +4,10 @@ An *issuer* is a machine that holds a key of the mesh's certificate authority, a
 Each issuer records the machines that it has admitted in its *ledger*. It notifies the other issuers of every change,
 and they fetch its entries. In that way they can list a machine that has never started, even while the issuer that
 admitted the machine is offline.
+
+``NodeHome`` gives access to this machine's files, including the stored ``Inventory``. A ``NodeRecord`` is what a node
+announces about itself. Its ``authority`` is set on an issuer. Its ``supports_rulings`` is false for old versions, which
+also cannot answer requests for the inventory.
 """
 
 from __future__ import annotations
@@ -78,6 +82,7 @@ class MeshInventory:
         self._issuers: dict[str, None] = {}
         self._answering = 0  # This counts the requests of other nodes that are in progress.
         self._began_ms = plane.runtime.wall_ms()
+        # The node's timers set this event when members, connections or the policy change.
         self._wakeup = plane.runtime.timers.wake_event()
         plane.dispatcher.register_control(AskInventory, self._handle_request)
         plane.dispatcher.register_control(
@@ -97,6 +102,7 @@ class MeshInventory:
         offline = self._offline_issuers(inventory, listing, now_ms)
         if not (offline or asked or self._is_issuer()):
             # No issuer is known at all, but every mesh has a founder.
+            # ``FOUNDER`` is a description that stands in for its unknown name.
             offline = {FOUNDER}
         unreached = [failure for failure in failures if failure is not None]
         unreached += [Unreached(name, "off", "offline or unreachable") for name in sorted(offline)]
@@ -117,10 +123,12 @@ class MeshInventory:
         return machines
 
     def _offline_issuers(self, inventory: Inventory, listing: InventoryListing, now_ms: int) -> set[str]:
+        # ``inventory.own`` has the names of this machine.
         online = set(inventory.own)
         for record in self._registry.table.present_records():
             if record.authority and not record.client:
                 online.add(machine_of(record.node_id))
+        # The expected machines are those that are not revoked, expired or ephemeral.
         issuers = [machine for machine in listing.expected(now_ms) if machine.has_authority]
         # If an entry is only an additional name of a machine, ``home`` is that machine's main name.
         return {machine.name for machine in issuers if online.isdisjoint((machine.name, machine.home))}
@@ -151,6 +159,7 @@ class MeshInventory:
     def control_notice(self, notice: ControlNotice) -> None:
         """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
         if isinstance(notice, ExpelledNotice):
+            # The node was revoked or forgotten, so the registry must not expect it back.
             self._registry.table.expel(notice.node_id)
         if isinstance(notice, PeerNotice):
             self._track_issuer(notice.event.record, notice.event.kind)
@@ -238,15 +247,15 @@ class MeshInventory:
         """Store contacts, and exchange changes with the other issuers. Runs until cancelled."""
         # These are the times at which to record the contact with all nodes, and to write the file.
         record_all_at = 0.0
-        store_at = 0.0
-        stored_at = -inf
+        next_write_at = 0.0
+        last_write_at = -inf
         announced_version: object = None
         other_issuers: list[NodeRecord] = []
         while True:
             # Sleep until the node has work or a write is due. An issuer that has others to notify polls instead,
             # because another process of this machine may change the ledger at any time.
             if not other_issuers:
-                wake_at = min(record_all_at, store_at) if self._unstored_contacts else record_all_at
+                wake_at = min(record_all_at, next_write_at) if self._unstored_contacts else record_all_at
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wake_at - self._runtime.clock()):
                         await self._wakeup.wait()
@@ -257,9 +266,9 @@ class MeshInventory:
                 record_all_at = self._runtime.clock() + CONTACT_INTERVAL_S
                 self._record_all_contacts()
             # The interval follows the current size of the mesh, so that a wave of joins postpones the write.
-            store_at = stored_at + STORE_INTERVAL_PER_NODE_S * self._registry.table.count()
-            if self._unstored_contacts and self._runtime.clock() >= store_at:
-                stored_at = self._runtime.clock()
+            next_write_at = last_write_at + STORE_INTERVAL_PER_NODE_S * self._registry.table.count()
+            if self._unstored_contacts and self._runtime.clock() >= next_write_at:
+                last_write_at = self._runtime.clock()
                 await self.store()
 
             other_issuers = self._other_issuers() if self._is_issuer() else []
@@ -281,6 +290,8 @@ class MeshInventory:
         nodes = self._registry.table.nodes
         records = (nodes[name].record for name in (self._runtime.node_id, *self._issuers) if name in nodes)
         issuers = [record for record in records if record.authority]
+        # Nodes that share a directory of keys on disk are one issuer. Keep one node for each directory, and leave out
+        # the directory of this node.
         own_directories = {_directory_of(record) for record in issuers if record.node_id == self._runtime.node_id}
         # The last record of each directory wins, so the sort prefers nodes whose version supports rulings.
         found = {

@@ -24,6 +24,7 @@ TOO_MANY: Final = "too many different refusals to list"
 class FrontendRefusal(NamedTuple):
     """The description of a refused request. Refusals with the same description are merged into one audit entry."""
 
+    # For a client with a gateway token, ``who`` begins with "token ".
     who: str
     what: str
     rule: str
@@ -36,7 +37,7 @@ class _EntryBucket:
     def __init__(self, who: str, now: float) -> None:
         self._overflow = FrontendRefusal(who, "", TOO_MANY, "")
         self._waiting: Counter[FrontendRefusal] = Counter()
-        self._tokens = float(BURST_ENTRIES)
+        self._allowed_entries = float(BURST_ENTRIES)
         self._refilled_at = now
 
     def add(self, refusal: FrontendRefusal) -> None:
@@ -45,17 +46,17 @@ class _EntryBucket:
 
     def take(self, now: float, *, is_last: bool) -> list[tuple[FrontendRefusal, int]]:
         """Remove and return the oldest refusals that the rate limit allows, or all of them with ``is_last``."""
-        self._tokens = min(BURST_ENTRIES, self._tokens + (now - self._refilled_at) / ENTRY_INTERVAL_S)
+        self._allowed_entries = min(BURST_ENTRIES, self._allowed_entries + (now - self._refilled_at) / ENTRY_INTERVAL_S)
         self._refilled_at = now
         oldest = list(self._waiting)
         if not is_last:
-            oldest = oldest[: max(0, int(self._tokens))]
-        self._tokens -= len(oldest)
+            oldest = oldest[: max(0, int(self._allowed_entries))]
+        self._allowed_entries -= len(oldest)
         return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
 
     @property
     def is_unused(self) -> bool:
-        return not self._waiting and self._tokens >= BURST_ENTRIES
+        return not self._waiting and self._allowed_entries >= BURST_ENTRIES
 
 
 class RefusalCounter:
@@ -85,10 +86,11 @@ class RefusalCounter:
             who = OTHERS
         if who not in self._buckets:
             self._buckets[who] = _EntryBucket(who, now)
+        # Keep one character too many, so that the audit log still marks the text as truncated.
         self._buckets[who].add(refusal._replace(what=refusal.what[: MAX_TEXT + 1]))
 
     def take(self, now: float, *, is_last: bool = False) -> list[tuple[FrontendRefusal, int]]:
-        """The refusals that may be written now, with their numbers. With ``is_last``, all of them."""
+        """The refusals that may be written now, with their counts. With ``is_last``, all of them."""
         found = [entry for bucket in self._buckets.values() for entry in bucket.take(now, is_last=is_last)]
         self._buckets = {who: bucket for who, bucket in self._buckets.items() if not bucket.is_unused}
         return found

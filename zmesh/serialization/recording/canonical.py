@@ -38,6 +38,7 @@ _NAMED: Final = 20
 _TEXT_MODULES: Final = ("fractions", "ipaddress")
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
 # A value of these types is its own form.
+# ``ATOMS`` are the types without parts, such as ``str`` and ``bytes``.
 _UNCHANGED: Final = wire.ATOMS - {int, float}
 _encode: Final = wire.write_in_utc
 
@@ -102,6 +103,7 @@ def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> m
     defaults = {} if keeps_defaults else dict(defaults_of(cls))
     forms = {name: _form(part, keeps_defaults) for name, part in fields.items()}
     changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
+    # A generic model such as ``Page[int]`` counts as ``Page``.
     class_name, _, _ = cls.__name__.partition("[")
     return msgspec.msgpack.Ext(_INSTANCE, _encode([class_name, _unordered(_MAP, changed)]))
 
@@ -109,6 +111,7 @@ def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> m
 def _other_form(value: Any, keeps_defaults: bool) -> Any:
     if isinstance(value, list | tuple | deque | range | ValuesView):
         return _form(list(value), keeps_defaults)
+    # A "field info" is the result of ``pydantic.Field(...)``.
     if is_field_info(value):
         return _form(wire.plain(value), keeps_defaults)
     name = _name_of(value)

@@ -22,7 +22,7 @@ CHECKPOINT_SHARE: Final = 0.05
 MIN_CHECKPOINT_S: Final = 1.0
 MAX_CHECKPOINT_S: Final = 300.0
 # A checkpoint may understate a lease's age by this fraction. Leases of similar age can then share a mark, which keeps
-# the checkpoint below ``MAX_INLINE_BYTES`` even after years.
+# the checkpoint small even after years.
 PRECISION: Final = 0.1
 
 
@@ -50,6 +50,7 @@ class KeyExpiry:
         for lease in store.key_leases:
             position = bisect_left(self._marks, lease, key=attrgetter("lease"))
             begun = self._marks[position].begun_by
+            # ``GRACE`` is a factor slightly above 1, which allows for clock drift.
             timers.end_by(lease, begun + store.ttl_ms_of(lease) / 1000 * GRACE)
         self._checkpoint_at = now + self._interval_s()
 
@@ -66,6 +67,7 @@ class KeyExpiry:
 
     def handle_timeout(self, now: float) -> Txn | None:
         """End unused leases, and return a checkpoint to propose if one is due. Call it before ``LeaseTimers.due``."""
+        # A lease is unused once all its keys have been replaced or deleted.
         for lease in self._store.unused_leases:
             self._timers.end_by(lease, now)
         if now < self._checkpoint_at or not (self._store.key_leases or self._recorded()):
@@ -90,6 +92,7 @@ class KeyExpiry:
         oldest, *others = self._marks
         times = [mark.begun_by for mark in others] + [now]
         kept = [oldest]
+        # Pair each mark with the time of the following one, and the last mark with ``now``.
         for mark, next_time in zip(others, times[1:], strict=True):
             previous = kept[-1]
             # Without this mark, its leases would count as begun at ``next_time``.

@@ -59,12 +59,14 @@ class RetainedChannel:
         self._runtime = node.plane.runtime
         self._registry = node.registry
         self._channel = node.state_host.channel
-        # Tickets begin at the node's start time, so that a late reply to its previous process matches no request.
+        # The incarnation grows with each start of the node. Tickets begin at a multiple of it, so that a late reply to
+        # the node's previous process matches no request.
         self._tickets = count(self._runtime.incarnation * 1000)
         self._replies: dict[tuple[str, int], asyncio.Future[ServerReply]] = {}
         # ``_servers`` was computed for this version of the member table, and this policy.
         self._chosen_for: tuple[int, object] | None = None
         self._servers: list[str] = []
+        # Maps a shard to all servers, in the order in which to try them.
         self._rankings: dict[int, list[str]] = {}
         self._has_older_nodes = False
         self._avoided_until: dict[str, float] = {}
@@ -93,23 +95,26 @@ class RetainedChannel:
     def _choose_servers(self) -> None:
         """Update the list of servers if the members or the policy have changed."""
         access = self._runtime.access
-        state = self._registry.table.version, access.enforced
-        if state == self._chosen_for:
+        inputs = self._registry.table.version, access.enforced
+        if inputs == self._chosen_for:
             return
-        self._chosen_for = state
+        self._chosen_for = inputs
+        # Clients store nothing, so they do not count.
         records = [record for record in self._registry.records_up() if not record.client]
-        # A replica of version 0.6 or earlier would list the registers among its user's keys. Clients store nothing.
+        # Retained values are stored under internal keys. A node older than version 0.7 (protocol revision 7) would list
+        # those among its user's keys, so nothing is written while such a node is up.
         self._has_older_nodes = not all(record.is_revision_7 for record in records)
 
-        # The first process of a permanent machine is the most likely one to keep running, and to be a replica. Only the
-        # nodes of the best (lowest) rank become servers.
-        ranks: dict[str, tuple[bool, bool]] = {}
+        # Only the nodes that are most likely to keep running become servers. A permanent machine is better than an
+        # ephemeral one, and its first process ("desk") is better than a further one ("desk/2"). Each node gets a flag
+        # for each of these two drawbacks, and those with the lowest pair win.
+        flags_by_node: dict[str, tuple[bool, bool]] = {}
         for record in records:
             if record.is_revision_7 and access.may_replicate_state(record.node_id):
                 is_further_process = "/" in record.node_id
-                ranks[record.node_id] = is_ephemeral(record.certificate), is_further_process
-        best = min(ranks.values(), default=None)
-        servers = sorted((name for name, rank in ranks.items() if rank == best), key=_hash)[:MAX_SERVERS]
+                flags_by_node[record.node_id] = is_ephemeral(record.certificate), is_further_process
+        best = min(flags_by_node.values(), default=None)
+        servers = sorted((name for name, flags in flags_by_node.items() if flags == best), key=_hash)[:MAX_SERVERS]
         if servers != self._servers:
             self._servers = servers
             self._rankings = {}
@@ -132,6 +137,7 @@ class RetainedChannel:
         answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
         self._replies[server, ticket] = answered
         sent_at = runtime.clock()
+        # Allow twice the time of the server's last request, within the bounds of ``REQUEST_TIMEOUT``.
         timeout_s = max(REQUEST_TIMEOUT.first_s, REQUEST_TIMEOUT.longer(self._took_s.get(server, 0.0)))
         try:
             self.send(server, make_request(ticket))

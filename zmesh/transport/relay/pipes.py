@@ -45,6 +45,8 @@ def own(plain: socket.socket) -> socket.socket:
     set_no_delay(connection)
     keep_alive(connection, *BEHIND_NAT_KEEPALIVE)
     limit_unacknowledged(connection, UNACKED_MS)
+    # A forked child must not keep the socket open, so list it among those that zmesh has opened directly, without
+    # ZeroMQ. ``close_direct`` removes it from that list.
     direct_descriptors.add(connection.fileno())
     return connection
 
@@ -114,6 +116,7 @@ class Pipes:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
+        # All pipes read into this one buffer, and copy only what they cannot send at once.
         self.buffer = memoryview(bytearray(CHUNK_BYTES))
         self.held_bytes = 0
         self.of_owner: Counter[Hashable] = Counter()

@@ -3,7 +3,8 @@
 An *attempt* is one run of a job, and begins when a worker claims the job. The job's record describes the latest
 attempt, so a job that succeeds at once needs no extra key. Other attempts get keys of their own:
 
-- If an attempt fails, moves or is blocked, its worker stores it in the transaction that releases the job.
+- If an attempt fails, is blocked, or stops so that the job can *move* to another worker, its worker stores it in the
+  transaction that releases the job.
 - If an attempt is lost or cancelled, its worker cannot do that, so the next worker to claim the job stores it.
 
 ``JobRecord.began_ms`` is nonzero for as long as the latest attempt has not been stored.
@@ -24,6 +25,7 @@ from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
 # Below the job's data prefix, an attempt has a key such as "attempt 3", and its log has the key "attempt 3 log".
+# The digit is a position (see ``attempt_key``), and not the attempt's number.
 JOB_ATTEMPT: Final = "attempt "
 LOG_SUFFIX: Final = " log"
 # This many of the latest attempts are kept. So is the first, whose error often explains the others.
@@ -60,7 +62,7 @@ def has_unstored_attempt(record: JobRecord) -> bool:
 def latest_attempt(record: JobRecord) -> JobAttempt:
     """What a job's record says about its latest attempt, assuming that its worker is still there."""
     attempt = JobAttempt(number=record.starts, node=record.node, began_ms=record.began_ms)
-    if record.worker:
+    if record.worker:  # The attempt is still running.
         return attempt
     if record.cancelled_ms:
         return replace(attempt, outcome="cancelled", ended_ms=record.cancelled_ms)

@@ -57,6 +57,7 @@ _USES: Final = (
 class RecordedPart(msgspec.Struct, array_like=True):
     """An argument or an attribute of an exception."""
 
+    # A snapshot is the serialized value, with its exact types.
     snapshot: bytes | None = None
     error: RecordedError | None = None  # This is set if the value is itself an exception.
     # These fields describe a value that cannot be serialized. ``texts`` is its ``str`` and ``repr``. ``names`` lists
@@ -79,7 +80,10 @@ class RecordedError(msgspec.Struct, array_like=True):
 
 
 class LargeError(Exception):
-    """An exception of zmesh whose arguments have the limit ``MAX_LARGE_ERROR_BYTES``, because a replay needs them."""
+    """An exception of zmesh whose arguments have the limit ``MAX_LARGE_ERROR_BYTES``, because a replay needs them.
+
+    An example is the exception that carries a failed HTTP response.
+    """
 
 
 class UnrecordedValue(TypeError):
@@ -166,6 +170,7 @@ def restore_error(data: bytes, function: object, on_missing: Callable[[str], Non
 
 
 def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
+    # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instance``).
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, Exception) and not is_substitute(kind)]
     classes = [(kind.__module__, kind.__qualname__) for kind in ancestry[:MAX_CLASSES]]
     recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
@@ -246,10 +251,10 @@ def snapshots_of(hint: Any) -> Snapshots:
 
     The annotation lets the serializer find classes that are defined inside a function.
     """
-    kind = reader_of(Any).type
+    resolved = reader_of(Any).type
     with suppress(Mismatch):
-        kind = reader_of(hint).type
-    snapshots: Snapshots = load_small("zmesh.serialization.recording.snapshots").Snapshots(kind, is_exact=True)
+        resolved = reader_of(hint).type
+    snapshots: Snapshots = load_small("zmesh.serialization.recording.snapshots").Snapshots(resolved, is_exact=True)
     return snapshots
 
 
@@ -292,16 +297,18 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Create a substitute for an exception class that cannot be found.
+        """Create a placeholder for an exception class that cannot be found.
 
-        ``classes`` names the missing class and its bases. The substitute inherits from the bases that can be found.
+        ``classes`` names the missing class and its bases. The new class inherits from the bases that can be found.
 
-        An ``except`` clause for the original class would not catch the substitute. So this method raises ``TypeError``
+        An ``except`` clause for the original class would not catch the new class. So this method raises ``TypeError``
         if the job could contain such a clause.
         """
         bases: list[type[Exception]] = []
         for name in classes:
             kind = find_class(name, self._function)
+            # A class may be missing if it belongs to a ``__cause__``, or if the step defines it while it runs
+            # (``is_private_to``). No ``except`` clause of the job depends on it then.
             if kind is None and not (is_cause or is_private_to(name, self._function)):
                 raise TypeError(
                     f"the class {'.'.join(name)} of its exception is not loaded (define or import that class at the "
@@ -321,7 +328,9 @@ class _Rebuilder:
         if issubclass(kind, ExceptionGroup):
             group = ExceptionGroup.__new__(kind, args[0], [self._exception(member) for member in recorded.members])
             return self._fill(group, recorded, has_class)
-        return with_text(kind, lambda each: self._fill(blank(each, args), recorded, has_class), recorded.text)
+        # ``blank`` creates the exception without its constructor. If its ``str`` then differs from the recorded text,
+        # ``with_text`` builds it again from a substitute: a subclass that returns that text.
+        return with_text(kind, lambda cls: self._fill(blank(cls, args), recorded, has_class), recorded.text)
 
     def _fill(self, error: Exception, recorded: RecordedError, has_class: bool) -> Exception:
         hints = attribute_hints(type(error))
@@ -341,9 +350,9 @@ class _Rebuilder:
                 return self._exception(part.error)
             if part.snapshot is not None:
                 return snapshots_of(hint).read(part.snapshot)
-        return Placeholder(part, partial(self._use, what))
+        return Placeholder(part, partial(self._report_use, what))
 
-    def _use(self, what: str) -> NoReturn:
+    def _report_use(self, what: str) -> NoReturn:
         if self._error is not None:
             self._on_missing(what)
         raise UnrecordedValue(f"{what} could not be recorded") from self._error
@@ -351,8 +360,8 @@ class _Rebuilder:
     def _validation_error(self, title: str, recorded: RecordedError) -> Exception:
         core = sys.modules["pydantic_core"]
         lines = []
-        for kind, text, path, value, context in recorded.problems:
-            line = {"type": kind, "loc": tuple(path), "input": self._value(value, "the input of a ValidationError")}
+        for code, text, path, value, context in recorded.problems:
+            line = {"type": code, "loc": tuple(path), "input": self._value(value, "the input of a ValidationError")}
             if context is not None:
                 line["ctx"] = {
                     name: self._value(part, "the ctx of a ValidationError") for name, part in context.items()
@@ -362,6 +371,6 @@ class _Rebuilder:
                 is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
             except (KeyError, TypeError, ValueError):
                 is_known = False
-            lines.append(line if is_known else line | {"type": core.PydanticCustomError(kind, text, line.get("ctx"))})
+            lines.append(line if is_known else line | {"type": core.PydanticCustomError(code, text, line.get("ctx"))})
         error: Exception = core.ValidationError.from_exception_data(title, lines)
         return error

@@ -3,6 +3,9 @@
 The supervisor process does this after it has suspended the worker, and before it kills the worker. The guilty job's
 attempt fails, and the innocent jobs are requeued without a penalty. Jobs that are not released here are claimed by
 other workers once the process is gone, and a crash is then counted against each of them.
+
+``JobKeys`` has the key prefixes of one function in the Raft store: ``worker`` for its workers, ``open`` for its
+unfinished jobs, and ``status`` for all its jobs. Its ``open_writes`` requeue a job, and its ``end_writes`` end one.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ class Hang(NamedTuple):
 
 async def evict_jobs(strong: StrongStore, hang: Hang) -> None:
     """Fail the attempt of the job that has caused the hang, and requeue the innocent jobs."""
+    # Below ``DIRECTORY``, there is a key for each function that has had a worker or a job.
     functions, _ = await strong.items(DIRECTORY, STORE_TIMEOUT_S)
     evictions = (_evict_function(strong, JobKeys(entry.key.removeprefix(DIRECTORY)), hang) for entry in functions)
-    await asyncio.gather(*evictions, return_exceptions=True)  # The policy may hide other functions from this node.
+    await asyncio.gather(*evictions, return_exceptions=True)  # The access policy may hide some functions.
 
 
 async def _evict_function(strong: StrongStore, keys: JobKeys, hang: Hang) -> None:
@@ -62,6 +66,7 @@ async def _evict_job(strong: StrongStore, keys: JobKeys, entry: KeyValue, hang: 
     job_id = entry.key.removeprefix(keys.open)
     status = await strong.value(keys.status + job_id, STORE_TIMEOUT_S)
     record = None if status is None else read_record(status.value)
+    # ``began_ms`` is 0 if the latest attempt has already been stored.
     if record is not None and record.began_ms and not record.has_ended:
         writes = _eviction_writes(keys, job_id, record, hang)
         await strong.transact(Txn((unchanged(entry.key, entry.mod_revision),), writes), STORE_TIMEOUT_S)
@@ -75,12 +80,14 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     attempt = replace(latest_attempt(record), outcome="moved", ended_ms=hang.at_ms)
     record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
 
-    # Only suspects have a retry policy here.
+    # ``policy`` is None unless this job is a suspect. If the hang has suspects, all other jobs are innocent. If it has
+    # none, each job is presumed innocent until it has had ``MAX_FREE_STARTS`` attempts.
     policy = hang.suspects.get(record.uid)
     is_innocent = policy is None if hang.suspects else record.starts < MAX_FREE_STARTS
     if is_innocent:
         record = replace(record, state=record.unclaimed_state)
         return *keys.open_writes(job_id, record), put_attempt(keys.data(record), attempt)
+    # To be guilty, the job must be a suspect, and the cause of the hang must be certain.
     if policy is None or not hang.is_certain:
         return ()
 

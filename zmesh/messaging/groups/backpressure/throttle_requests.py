@@ -5,8 +5,16 @@ misses messages. A *throttle* prevents that for an agent that is slow but workin
 its node sends the publisher an *allowance*: the number of further bytes that it may publish. ``throttles.py`` is the
 publisher's side.
 
-An agent's *backlog* is the bytes that it has received but not handled. Its ``Consumer`` (``slow_consumers.py``) tracks
-the backlog, the publishers' credit that it holds, and its *gaps*, the messages that it has missed.
+An agent's *backlog* is the bytes that it has received but not handled. Its ``Consumer`` (``slow_consumers.py``) tracks:
+
+- ``held_bytes``, the backlog, and ``released_bytes``, all bytes that the agent has handled.
+- ``worked_at``, when the agent was last known to be working.
+- ``credits_held``, how much of each source's window the backlog occupies. A source's ``origin`` is its node and group.
+- ``is_slow``, whether the agent is being *skipped*, which means that publishers no longer wait for it.
+- ``gaps``, the messages that the agent has missed, by origin.
+
+A publisher counts as *blocked* once an agent has kept its window full for ``BEHIND_S``. It stops waiting after
+``LAG_LIMIT_S`` without progress. It may also ask for the backlogs, to compare its subscribers (``BacklogQuery``).
 """
 
 from __future__ import annotations
@@ -89,6 +97,7 @@ class ThrottleRequests:
         self._members = members
         self._consumers = members.slow_consumers
         self._unicast = unicast
+        # These peers are dead or have left.
         self._away = away
         self._agents: dict[int, _SlowAgent] = {}
         unicast.register(ThrottleGrant, self._receive_grant)
@@ -96,6 +105,7 @@ class ThrottleRequests:
 
     def update(self, now: float) -> None:
         """Begin, renew and end throttles. Call this whenever ``SlowConsumers`` has measured the agents' progress."""
+        # These are the consumers that have a backlog.
         holding = self._consumers.holding
         for consumer in holding:
             self._add_targets(consumer, now)
@@ -119,7 +129,8 @@ class ThrottleRequests:
             targets = self._by_subscription(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
             wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
-            # An agent that is clearly too slow asks ahead of time, because only a throttle protects it in an outage.
+            # Throttle only the blocked publishers. For an agent that is clearly too slow, also include those that will
+            # count as blocked ``BEHIND_S`` from now, because only a throttle protects that agent in an outage.
             is_clearly_slow = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
             as_of = now + BEHIND_S if is_clearly_slow else now
             blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, as_of)]
@@ -129,8 +140,9 @@ class ThrottleRequests:
             wanted_bytes = min(consumer.held_bytes // 2, window_bytes)
 
         if targets and consumer.agent_id not in self._agents:
-            # Progress from before the publisher was blocked does not count, because the agent may have stopped then.
-            # The margin allows for progress being noticed only at the periodic checks.
+            # ``update`` sends an allowance only for work after ``reported_at``. Set that to when the publisher began to
+            # wait, so that an agent that stopped then gets none. Add a margin, because earlier work may have been
+            # noticed only at a later periodic check.
             blocked_at = now - BEHIND_S
             reported_at = blocked_at + 2 * CHECK_INTERVAL_S
             self._agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, reported_at, consumer.released_bytes)
