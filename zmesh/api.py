@@ -154,6 +154,7 @@ else:
 
 
 # ``__getattr__`` imports these modules one after the other, until it finds the requested name.
+# A module also supplies the public names that it imports, so not every module above is listed.
 _LATE_MODULES = (
     "zmesh.state.protocol.kv_store",
     "zmesh.state.api.shared_state",

@@ -51,6 +51,7 @@ class LoopPortal:
         self.calls: dict[LoopCall, None] = {}
         self._queue: deque[Callable[[], object]] = deque()
         self._is_woken = False
+        # The queue runs in an empty context, so that it inherits no variables from the thread that woke the loop.
         self._context = contextvars.Context()
 
     def post(self, callback: Callable[[], object]) -> None:
@@ -81,7 +82,8 @@ class LoopPortal:
     def _take_queued(self) -> None:
         self._is_woken = False
         for _ in range(len(self._queue)):
-            self._queue.popleft()()
+            callback = self._queue.popleft()
+            callback()
 
 
 class ThreadWaiter:
@@ -114,6 +116,7 @@ class ThreadWaiter:
             failure = self.portal.failure()
             if failure is not None and not call.is_done:
                 raise failure
+            # ``SERVED`` is set if this thread runs a served function. Stop waiting if that call is cancelled.
             if SERVED.get() is not None:
                 check_cancelled()
             wait_s = POLL_S if until is None else min(POLL_S, until - time.monotonic())
@@ -136,6 +139,7 @@ class ThreadWaiter:
 class LoopCall:
     """One coroutine that the loop runs for a thread, with that thread's context variables."""
 
+    # ``sender.py`` treats this class like a call over a socket to another process. Only those can need resending.
     must_resend = False
 
     def __init__(self, waiter: ThreadWaiter, work: Callable[[], Awaitable[Any]]) -> None:
@@ -265,6 +269,8 @@ class LoopStream(LoopCall):
 class PortalSession:
     """One thread's requests to a node of this process. ``owner`` keeps that node running until the session ends."""
 
+    # ``sender.py`` also uses sessions that are *attached* to another process's node by a socket, which can break
+    # (``pool.py``). These two attributes, and ``_limits`` in ``start``, exist to match their interface.
     is_attached = False
     is_usable = True
 

@@ -157,6 +157,7 @@ class Coordination(Locks):
     ) -> None:
         """Internal. ``may_be_busy(node_id)`` returns whether an unresponsive node could be busy rather than dead."""
         super().__init__(store, plane.runtime.node_id, plane.runtime.transports.pid)
+        # Work relies on its lease for this long after each renewal (see ``leases.py``).
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
         self._agent_manager = messenger
@@ -171,6 +172,8 @@ class Coordination(Locks):
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
         self._drainables: list[Drainable] = []
+        # The directory judges other nodes' processes. One ``is_gone`` if it counts as dead, and ``has_ended`` if that
+        # is certain enough to revoke its leases.
         self._processes = ProcessDirectory(plane, registry, partitions, self._nodes_changed, may_be_busy)
         self._is_watching_nodes = False
         self._is_draining = False
@@ -189,6 +192,7 @@ class Coordination(Locks):
         """
         check_timeout(timeout_s, is_optional=False)
         found = []
+        # ``LOCKS`` has the key prefixes of locks, elections and singletons.
         for prefix in LOCKS:
             items, _ = await self._store.items(prefix, timeout_s)
             if prefix == WORK:
@@ -486,7 +490,7 @@ class Coordination(Locks):
                 names = ", ".join(singletons + keyed_agents)
                 logger.warning("this node is shutting down with work still running: %s", names)
                 draining.cancel()
-        # Keyed agents are stopped even if this call is cancelled.
+        # Keyed agents are stopped even if this call is cancelled: ``finished`` delays a cancellation until then.
         finally:
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
@@ -498,6 +502,7 @@ class Coordination(Locks):
         for singleton in self._singletons.values():
             singleton.begin()
         for keyed in self._keyed.values():
+            # Turning the rest off lets this node host keys again.
             self._runtime.tasks.spawn(keyed.rest(is_on=False))
 
 

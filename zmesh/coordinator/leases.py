@@ -1,4 +1,7 @@
-"""How long the renewal of a lease is valid for its holder: for singletons, periodic work and keyed agents.
+"""Adapts how long singletons, periodic work and keyed agents may rely on their lease after each renewal.
+
+That time is the *validity*. It is at most the lease's TTL, after which the Raft store ends the lease by itself. Other
+nodes need not wait for the TTL: they revoke the lease of a holder that seems dead, although it may only be cut off.
 
 The holder works only within the validity of its last renewal, and the next holder waits for that long before it starts.
 So a short validity makes failover quick, but a renewal that takes longer than its validity is useless. The validity
@@ -65,6 +68,7 @@ class AdaptiveLease:
         self._validity_writes = validity_writes
         lease = lease_of(term)
         self._lease = lease
+        # The validity in use is ``lease.validity_s``, and never falls below this.
         self._min_s = lease.validity_s
         # A write can time out with an unknown outcome, so the stored validity is known only to lie between these two.
         self._min_stored_s = lease.validity_s
@@ -77,8 +81,10 @@ class AdaptiveLease:
         self.announced_s = lease.validity_s
 
     async def store_first(self) -> None:
-        """Write ``key`` with the validity that renewals need now. Raises ``NetworkError``."""
+        """Write ``key`` for the first time, with the validity that renewals need now. Raises ``NetworkError``."""
         needed_s = self._validity_for(self._store.held_leases.renewal_s)
+        # ``held_leases.renewal_s`` above is the measured latency of renewals. The write has the timeout ``ANSWER_S``,
+        # and the fence makes it fail if the lock was lost.
         done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._term.fence)
         self._revision = done.revision
         self._min_stored_s = needed_s
@@ -96,6 +102,7 @@ class AdaptiveLease:
             elif (shorter_s := self._validity_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
                 # Renewals have become quick. Use the shorter validity now, but do not store it yet.
                 self._promised_until = lease.valid_until
+                # With ``is_in_use``, the current renewal keeps its longer validity.
                 lease.set_validity(shorter_s, is_in_use=True)
             elif self._max_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
                 # All renewals with the longer validity have expired, so the shorter one can be stored (rule 2).
@@ -121,6 +128,7 @@ class AdaptiveLease:
         The result grows by doubling, up to the lease's TTL, so that few changes must be stored.
         """
         validity_s = self._min_s
+        # A holder renews ``RENEWALS`` times per validity, so that many renewals must fit into it.
         while validity_s < RENEWALS * renewal_s:
             validity_s *= 2
         return min(validity_s, self._lease.ttl_s)
@@ -133,9 +141,9 @@ class AdaptiveLease:
         self.announced_s = validity_s
         self._max_stored_s = max(validity_s, self._max_stored_s)
         is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
-        is_last = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
+        is_unchanged = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
-            txn = Txn((is_held, is_last), self._validity_writes(validity_s))
+            txn = Txn((is_held, is_unchanged), self._validity_writes(validity_s))
             done = await self._store.transact(txn, self._lease.ttl_s)
         except NetworkError as error:
             logger.debug("cannot adjust the lease of %s right now: %s", self._name, error)
@@ -160,19 +168,22 @@ class AdaptiveLease:
 class LeaseValidityTable:
     """The validities of several holders under one name, such as the hosts of keyed agents.
 
-    A holder's own key ends with its lease, so a node that comes later would never see it. An entry of this table stays
-    until a next holder has waited for it. Only holders with more than the minimum validity have an entry.
+    A successor must know a former holder's validity, to wait that long. The holder's own key cannot tell it, because
+    that key is deleted with the lease. So the validity has a separate entry, which stays until a successor has waited.
+    Only holders with more than the minimum validity have an entry.
     """
 
     def __init__(self, name: str, store: StrongStore) -> None:
         self._store = store
-        self._table = f"{WORK}{name}/"
-        # A policy counts this prefix as a part of the table, and older nodes ignore it.
-        self._prefix = f"{self._table}/trust/"
+        # A holder's own key is "~work/NAME/X", and its entry is "~work/NAME//trust/X".
+        self._holders_prefix = f"{WORK}{name}/"
+        # The double slash is intended. The access policy treats such keys like the holders' own, and older versions of
+        # zmesh ignore them.
+        self._entries_prefix = f"{self._holders_prefix}/trust/"
 
     def change(self, term: Lock, validity_s: float, min_s: float) -> Operation:
         """The write that records the validity of a holder."""
-        key = self._prefix + term.fence.key.removeprefix(self._table)
+        key = self._entries_prefix + term.fence.key.removeprefix(self._holders_prefix)
         return Put(key, b"%r" % validity_s) if validity_s > min_s else Delete(key)
 
     async def wait_for_expiry(self, min_s: float) -> None:
@@ -182,6 +193,7 @@ class LeaseValidityTable:
 
         If the store cannot be read, this waits until it can.
         """
+        # ``GRACE`` is a factor slightly above 1, which allows for clocks that run at different speeds.
         until = self._store.clock() + min_s * GRACE
         ended = await retry_until_available(self._read_expired, backoff=STEADY_BACKOFF, retry_on=NetworkError)
         longest_s = max((float(entry.value) for entry in ended), default=0.0)
@@ -194,7 +206,7 @@ class LeaseValidityTable:
     async def _read_expired(self) -> list[KeyValue]:
         """The entries of holders whose leases have ended."""
         try:
-            entries, _ = await self._store.items(self._prefix, ANSWER_S)
+            entries, _ = await self._store.items(self._entries_prefix, ANSWER_S)
             reads = [self._has_holder(entry.key) for entry in entries]
             # The reads share one round trip. Errors are raised afterwards, so that no read is left running.
             are_held = await asyncio.gather(*reads, return_exceptions=True)
@@ -202,9 +214,11 @@ class LeaseValidityTable:
                 if isinstance(result, BaseException):
                     raise result
         except NetworkError as error:
-            logger.debug("cannot read %s from the Raft store right now: %s", self._prefix, error)
+            logger.debug("cannot read %s from the Raft store right now: %s", self._entries_prefix, error)
             raise
         return [entry for entry, is_held in zip(entries, are_held, strict=True) if not is_held]
 
     async def _has_holder(self, key: str) -> bool:
-        return await self._store.value(self._table + key.removeprefix(self._prefix), ANSWER_S) is not None
+        return (
+            await self._store.value(self._holders_prefix + key.removeprefix(self._entries_prefix), ANSWER_S) is not None
+        )

@@ -57,10 +57,13 @@ class FunctionService:
     """
 
     def __init__(self, reference: NodeReference) -> None:
+        # The reference outlasts each node. Calling ``node()`` returns the present one. ``caller`` provides the agent
+        # that sends for code without an agent of its own.
         self.reference = reference
         self.node = reference.node
         self.caller = reference.caller
-        # For each name, the time until which calls assume that only functions have that capability.
+        # Calls check whether all agents with a function's name as their capability really are functions. If so, they
+        # skip that check until the time that is stored here for the name.
         self.checked_until: dict[str, float] = {}
         self._catalog: Catalog | None = None
         self._jobs: JobService | None = None
@@ -89,7 +92,7 @@ class FunctionService:
     def jobs(self) -> JobService:
         node = self.node()
         if self._jobs is None:
-            # ``load`` imports the module faster than the statement below would.
+            # ``load`` imports with the garbage collector off, which is faster. The statement then only binds the name.
             load("zmesh.functions.jobs.service")
             from zmesh.functions.jobs.service import JobService
 
@@ -130,9 +133,10 @@ class FunctionService:
         # The agent's limit is higher than the function's, because calls that wait for a slot count as handlers.
         handlers = node.config.handler_concurrency + (options.concurrency or 0)
         agent = node.agent_manager.register(
-            agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
+            agent_id, [server.name], server.handler, server.metadata, health, weight=1, concurrency=handlers
         )
         server.history.add_sampled_queue(server, partial(server.waiting_in, node.plane.mailboxes[agent.agent_id]))
+        # To *defer* a call is to start it in a thread directly, which saves an asyncio task.
         if server.can_defer:
             node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
         if server.slots is not None:
@@ -148,7 +152,7 @@ class FunctionService:
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> ActorHost:
         """Start serving all methods of an actor class."""
-        # ``load`` imports the module faster than the statement below would.
+        # ``load`` imports with the garbage collector off, which is faster. The statement then only binds the name.
         load("zmesh.functions.actors.host")
         from zmesh.functions.actors.host import ActorHost
 
@@ -171,6 +175,7 @@ class FunctionService:
     def _warn_of_other_agents(self, name: str) -> None:
         """Warn if an agent that is not a function has the function's name as a capability."""
         namesakes = self.node().registry.agents(capability=name)
+        # Only the agents of functions have this key in their metadata.
         others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
         if name == ECHO:  # The built-in agents yield to the function.
             others = [agent for agent in others if not is_builtin_echo(agent.agent_id, agent.node_id)]
@@ -200,6 +205,7 @@ class FunctionService:
                 f"{'jobs' if are_durable else 'calls'} of the other: give one of them another name, with "
                 "@zmesh.function(name=...)"
             )
+            # A qualified name equals the served name only for a top-level function, and not for a method.
             if are_durable and origin.qualified_name == self._origins[other].qualified_name == server.name:
                 server.close()
                 raise UsageError(problem)

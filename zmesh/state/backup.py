@@ -150,7 +150,7 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
     # The import is deferred, because it is slow, and every program loads this module.
     import tempfile
 
-    if not is_plain(copy):
+    if not is_plain(copy):  # The file is encrypted.
         return
     # The work happens in a directory of its own, because a journal creates further files beside itself.
     with tempfile.TemporaryDirectory(dir=copy.parent) as directory:
@@ -172,7 +172,7 @@ def _shorten_log(log: RaftLog, *, starts_new_group: bool) -> None:
     members = _members_of(stored)
     is_alone = stored.hard_state is not None and members == Configuration((stored.hard_state.node,)).to_bytes()
     if stored.entries and (is_alone or starts_new_group):
-        _replace_log_with_snapshot(log, stored, members, raises_tokens=False)
+        _replace_log_with_snapshot(log, stored, members, with_leap=False)
     elif stored.snapshot is not None:
         wait_for(partial(log.compact, stored.snapshot.last_index))
 
@@ -219,7 +219,8 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
         record_file_change(path, AuditEvent.BACKUP_RESTORED, str(copy))
         return replaced
     except (Unreadable, UnicodeDecodeError, sqlite3.Error) as error:
-        # A full disk or a locked file is not the fault of the backup, so another backup would not help.
+        # ``is_of_contents`` is true if the file is corrupt. Other errors, such as a full disk or a locked file, are not
+        # the fault of the backup, so another backup would not help.
         if isinstance(error, sqlite3.Error) and not is_of_contents(error):
             raise explain(error, path) from error
         raise JournalError(f"cannot restore the backup {copy} ({error}): use another backup") from error
@@ -249,8 +250,8 @@ def _verified_schema(copy: Path, path: Path) -> Schema:
     """
     # This raises a clear error if there is no such file, or if it is a directory.
     copy.open("rb").close()
-    log = with_suffix_added(copy, "-wal")
-    if log.exists() and log.stat().st_size > 0:
+    wal = with_suffix_added(copy, "-wal")
+    if wal.exists() and wal.stat().st_size > 0:
         raise Unreadable("the file has a write-ahead log next to it, so it is not a complete backup")
     _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:
@@ -266,7 +267,7 @@ def _verified_schema(copy: Path, path: Path) -> Schema:
 
 
 def _check_key(copy: Path, path: Path) -> None:
-    """Raise ``JournalError`` for a copy that may be good, and that this machine cannot read as it is."""
+    """Raise ``JournalError`` if the copy needs another encryption key, or is the backup of a whole machine."""
     with copy.open("rb") as file:
         first_page = file.read(PAGE_BYTES)
     if first_page.startswith(b"zmesh backup "):
@@ -294,7 +295,7 @@ def _prepare_restored_file(connection: sqlite3.Connection, schema: Schema) -> No
     Raises ``Unreadable``.
     """
     connection.execute("BEGIN IMMEDIATE")
-    read_id(connection)
+    read_id(connection)  # This raises if the id is corrupt.
     damage = [loss.detail for loss in schema.check(connection) if loss.cause.startswith("corrupt")]
     if damage:
         raise Unreadable(damage[0])
@@ -334,7 +335,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
     try:
         log = RaftLog(journal)
         wait_for(partial(log.bootstrap_new_group, os.urandom(GROUP_ID_BYTES), node_id))
-        _replace_log_with_snapshot(log, log.load_now(), Configuration((node_id,)).to_bytes(), raises_tokens=True)
+        _replace_log_with_snapshot(log, log.load_now(), Configuration((node_id,)).to_bytes(), with_leap=True)
     finally:
         journal.close()
 
@@ -350,7 +351,7 @@ def leap_if_alone(path: Path, node_id: str) -> bool:
         stored = log.load_now()
         is_alone = not log.damage and _members_of(stored) == Configuration((node_id,)).to_bytes()
         if is_alone:
-            _replace_log_with_snapshot(log, stored, _members_of(stored), raises_tokens=True)
+            _replace_log_with_snapshot(log, stored, _members_of(stored), with_leap=True)
     return is_alone
 
 
@@ -362,8 +363,8 @@ def _members_of(stored: StoredLog) -> bytes:
     return b"" if stored.snapshot is None else stored.snapshot.configuration
 
 
-def _replace_log_with_snapshot(log: RaftLog, stored: StoredLog, configuration: bytes, *, raises_tokens: bool) -> None:
-    """Apply all entries of the log, and replace them with a snapshot. ``raises_tokens`` adds the leap.
+def _replace_log_with_snapshot(log: RaftLog, stored: StoredLog, configuration: bytes, *, with_leap: bool) -> None:
+    """Apply all entries of the log, and replace them with a snapshot. ``with_leap`` adds the leap.
 
     The last entries may not have been committed, so the snapshot may contain changes that were never acknowledged.
     """
@@ -380,7 +381,7 @@ def _replace_log_with_snapshot(log: RaftLog, stored: StoredLog, configuration: b
 
     snapshot = contents.store.freeze()
     wait_for(log.snapshots.begin)
-    if raises_tokens:
+    if with_leap:
         snapshot = leaped(snapshot, now_ms())
     for pieces, values in SnapshotPacker(contents.values).batches(snapshot):
         wait_for(partial(log.snapshots.extend, pieces, values))

@@ -13,6 +13,13 @@ A variable named ``use`` is this node's handle for a shard, and ``number`` is a 
 
 A *dot* identifies one write, by its writer and a counter. An *epoch* numbers the agreed placement of shards on
 replicas. A *ticket* is the number that matches the answers of replicas to a request.
+
+In the weak store, a key holds *items*, each with the dot of its write. Concurrent writes leave several values, called
+*siblings*. A copy's ``context`` is the set of all dots that it has seen. ``Versioned`` reads and writes values in the
+local copy, and converts between items and ``DistributedState``.
+
+A ``timeout_s`` that the user has chosen is a strict limit. Otherwise it is a ``DefaultTimeout``, a subclass of float,
+which may be extended while the store is starting or making progress.
 """
 
 from __future__ import annotations
@@ -57,12 +64,15 @@ from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
 
+# However short its timeout is, the first use of a shard waits this long for other copies, which may have its value.
+MIN_COPY_WAIT_S: Final = 2.0
+
 
 class Level(Protocol):
     """The operations of a consistency level. All but those of EVENTUAL can raise ``MinorityPartition``."""
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
-        """Write a value. Returns it as it was stored."""
+        """Write a value, and return it as stored. ``seen`` has the siblings that the writer has read and replaces."""
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         """Read a value, or None if there is none. Raises ``ConcurrentWrites``."""
@@ -85,7 +95,7 @@ class Eventual:
 
     def _need(self, key: str) -> Need:
         """The part of the shard that must be up to date for an access to ``key``. Here, it is that whole key."""
-        return (key, None)
+        return (key, None)  # A name in place of None would select one element of the key.
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         _, shard = await self._readable_copy(state.state_id, timeout_s)
@@ -116,8 +126,11 @@ class Causal(Eventual):
         lost_writes: LostWrites,
     ) -> None:
         super().__init__(store, versioned)
+        # ``past`` is the causal history: for each shard, the last counter of each writer that this node depends on.
         self._past = past
+        # The announcer adds to that history, and sends it to peers ahead of this node's next messages.
         self._announcer = announcer
+        # ``LostWrites`` gives up on writes that no node has any more, so that reads do not wait for them forever.
         self._lost_writes = lost_writes
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
@@ -176,15 +189,15 @@ class Causal(Eventual):
     async def _caught_up_copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         """Return the copy of the key's shard once it has the writes in the causal history, except the lost ones."""
         use, shard = await self._readable_copy(key, timeout_s)
-        seen = self._past.vectors.get(use.number, {})
-        if missing := missing_writes(use.number, shard, seen):
+        required = self._past.vectors.get(use.number, {})
+        if missing := missing_writes(use.number, shard, required):
             use.watchers += 1  # This keeps the copy up to date, however long the timeout is.
             try:
                 async with asyncio.timeout(timeout_s):
                     while missing:
                         self._lost_writes.watch((use.number,))
                         await self._store.replicator.wait_for_message()
-                        missing = missing_writes(use.number, shard, seen)
+                        missing = missing_writes(use.number, shard, required)
             except TimeoutError:
                 writers = ", ".join(dict.fromkeys(map(writer_of, missing)))
                 raise MinorityPartition(
@@ -193,6 +206,7 @@ class Causal(Eventual):
                 ) from None
             finally:
                 use.watchers -= 1
+        # A new write must not reuse the dot of a lost one, because readers would not wait for it.
         skip_lost_dots(use.number, shard)
         return use, shard
 
@@ -213,6 +227,7 @@ def _writes_in(shard: Shard, key: str) -> dict[str, int]:
     """
     items = shard.items(key)  # This also gives a counter's buffered additions their dot.
     context = shard.context
+    # ``vector`` covers each writer's dots up to the first gap, and ``cloud`` has the dots after a gap.
     out_of_order = {dot.replica_id: context.last_of(dot.replica_id) for dot in items} if context.cloud else {}
     return context.vector | out_of_order
 
@@ -244,8 +259,6 @@ class CausalCrdt(LocalCrdt):
 
 # Tickets begin at the incarnation, a time in ms, shifted by this many bits. No process uses a million tickets per ms.
 TICKET_BITS: Final = 20
-# However short its timeout is, the first use of a shard waits this long for other copies, which may have its value.
-MIN_COPY_WAIT_S: Final = 2.0
 # A waiting operation checks at this interval whether enough replicas are up.
 POLL_S: Final = 0.1
 # The operation fails once too few replicas have been up for this long.
@@ -281,9 +294,10 @@ class Quorum(Eventual):
         self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
         # This has the time of each shard's last successful operation.
         self._succeeded_at = [-inf] * SHARDS
-        # An operation last failed at this time because too few replicas were up.
+        # An operation last failed at this time because too few replicas were up. Operations that were queued then, on
+        # any shard, check their own replicas before they start.
         self._majority_missed_at = -inf
-        # This has the last outage of each shard.
+        # The last outage of each shard. It also covers replicas that seem to be up, but do not answer.
         self._outages: dict[int, _QuorumOutage] = {}
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
@@ -373,6 +387,7 @@ class Quorum(Eventual):
         store = self._store
         operation = None
         backoff_s = ASK_AGAIN.first_s
+        # Epochs are agreed in the Raft store, which may not exist yet. Creating it does not use up a default timeout.
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
         async with self._time_limit(use, timeout_s), AsyncExitStack() as tickets:
@@ -494,6 +509,8 @@ class Quorum(Eventual):
         """Limit the duration of the block, and turn a timeout into a ``MinorityPartition`` that names the cause."""
         is_default = isinstance(timeout_s, DefaultTimeout)
         try:
+            # A default timeout restarts when an operation that was already running succeeds, because on a slow link
+            # this one may only be waiting behind it.
             async with sliding_timeout(self._queue.countdown(timeout_s)) if is_default else asyncio.timeout(timeout_s):
                 yield
         except TimeoutError:
@@ -588,6 +605,7 @@ class Strong:
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         done = await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)
         found, writer_result = done.answers
+        # The answer to a ``Get`` is never an integer, so the first test only narrows the type.
         if isinstance(found, int) or not found.items:
             return None
         # If a large value was replaced before its chunks were loaded, its key is read again.

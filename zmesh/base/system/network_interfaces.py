@@ -32,7 +32,7 @@ RUNNING = 0x40
 # This many bytes of a link-layer ``struct sockaddr`` include the interface's index and its hardware address.
 LINK_ADDRESS_BYTES: Final = 18
 # A Mac uses interfaces with these prefixes for AirDrop and for its own chips.
-OF_APPLE_DEVICES: Final = ("awdl", "llw", "anpi")
+APPLE_INTERNAL_PREFIXES: Final = ("awdl", "llw", "anpi")
 
 
 class _InterfaceEntry(ctypes.Structure):
@@ -80,7 +80,7 @@ def is_useful(host: str, interface: str, flags: int) -> bool:
 
     A Mac has a dozen such addresses, which would crowd out the useful ones.
     """
-    leads_nowhere = flags & (LOOPBACK | POINT_TO_POINT) or interface.startswith(OF_APPLE_DEVICES)
+    leads_nowhere = flags & (LOOPBACK | POINT_TO_POINT) or interface.startswith(APPLE_INTERNAL_PREFIXES)
     return not (leads_nowhere and host.startswith("fe80:"))
 
 
@@ -108,6 +108,7 @@ def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
 
 def first_card() -> bytes:
     """Bytes that contain the address of the first network card; empty without a card. Raises ``OSError``."""
+    # The result only serves to tell machines apart, so the hardware address need not be parsed out of it.
     cards = [
         ctypes.string_at(entry.address, LINK_ADDRESS_BYTES)
         for family, entry in _entries()
@@ -124,7 +125,8 @@ class InterfaceChanges:
         self._last_polled: list[tuple[str, str]] = []
 
     async def wait(self, timeout_s: float) -> None:
-        """Wait for a change since the last call, or for the timeout. Returns at once if there are no notices."""
+        """Wait for a change since the last call, or for the timeout. Returns at once if changes are undetectable."""
+        # Windows has no socket for notifications, so it polls instead.
         if sys.platform == "win32":
             with suppress(TimeoutError, RuntimeError):  # Python refuses new threads while it exits.
                 await asyncio.wait_for(self._poll_in_thread(), timeout_s)

@@ -47,7 +47,7 @@ class _Cycle(NamedTuple):
     values: range
     unit: str
     period: str
-    forms: str
+    forms: str  # The valid forms of the field, for error messages.
 
 
 _CYCLES: Final = {
@@ -76,7 +76,7 @@ def interval_ms_of(expression: str) -> int | None:
 
 
 def cron_fields(expression: str) -> list[str]:
-    """The six fields of an expression in cronsim's syntax, beginning with the second."""
+    """The six fields of an expression in cronsim's syntax: second, minute, hour, day, month and weekday."""
     invalid = f"schedule={expression!r:.100} is not a cron expression"
     text = _ALIASES.get(expression.lower(), expression).upper()
     if text.startswith(("TZ=", "CRON_TZ=")):
@@ -87,6 +87,7 @@ def cron_fields(expression: str) -> list[str]:
         words.insert(0, "0")
     if len(words) != len(Field):
         raise UsageError(f"{invalid} (wrong number of fields): {FORMAT}")
+    # Quartz, a Java scheduler, has a similar syntax with seconds and "?", but numbers the weekdays differently.
     looks_like_quartz = has_seconds and words[Field.DAY] == "?"
     if looks_like_quartz and re.match("[1-7]", words[Field.DOW]):
         raise UsageError(
@@ -147,8 +148,11 @@ def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
         stepped = re.fullmatch(r"(?P<range>\*|\d+|\w+-\w+)/(?P<step>\d+)", word)
         # If both the day and the weekday are restricted, cron normally runs when either matches. A step such as "*/2"
         # is the idiom for requiring both, so suggesting a list instead would change the meaning.
-        is_idiom = field in (Field.DAY, Field.DOW) and "*" not in (fields[Field.DAY], fields[Field.DOW])
-        if stepped is None or is_idiom:
+        restricts_day_and_weekday = field in (Field.DAY, Field.DOW) and "*" not in (
+            fields[Field.DAY],
+            fields[Field.DOW],
+        )
+        if stepped is None or restricts_day_and_weekday:
             continue
         step = int(stepped["step"])
         values, unit, period, _ = _CYCLES[field]
@@ -172,6 +176,7 @@ def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
 
 
 def zone_of(name: object) -> tzinfo:
+    """Return the time zone with this IANA name, or UTC for None."""
     text = str(name).strip()
     if name is None or text.upper() == "UTC":
         return UTC

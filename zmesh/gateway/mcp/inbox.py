@@ -52,6 +52,7 @@ class AssistantInbox:
     """
 
     def __init__(self) -> None:
+        # The numbers start at the current time, so they differ after a restart. One is used up to learn the start.
         numbers = message_numbers()
         self._first_number = next(numbers) + 1
         self.buffer = EventBuffer(Overflow.DROP_OLDEST, numbers)
@@ -68,6 +69,7 @@ class AssistantInbox:
 
     def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
+        # A *direct* message is addressed to this agent, whereas one to a group has no ``to_agent``.
         if message.to_agent is not None and not message.is_durable:
             # An entry has an ``outcome`` if its handler is still waiting, as that of a direct message does.
             direct = (entry.message for entry in self._entries.values() if entry.outcome is not None)
@@ -114,14 +116,14 @@ class AssistantInbox:
         timeout_s = min(wait_s, CLIENT_TIMEOUT_S / 2) if repeated else wait_s
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while wakeup is self._wakeup and not self._unread():
+                while wakeup is self._wakeup and not self._unread_entries():
                     await wakeup.wait()
                     wakeup.clear()
         is_superseded = wakeup is not self._wakeup
         if is_superseded:
             return [], []
 
-        new = self._unread()[:MAX_MESSAGES]
+        new = self._unread_entries()[:MAX_MESSAGES]
         for entry in new:
             entry.is_read = True
         repeated = self._last_batch  # This lacks the messages that ``retain`` has dropped meanwhile.
@@ -129,7 +131,7 @@ class AssistantInbox:
         self._may_have_lost_batch = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
         return new, repeated
 
-    def _unread(self) -> list[BufferedMessage]:
+    def _unread_entries(self) -> list[BufferedMessage]:
         return [entry for entry in self._entries.values() if not entry.is_read]
 
     def redeliver(self, request: Message) -> None:
@@ -165,7 +167,7 @@ class AssistantInbox:
 
     @property
     def unread(self) -> int:
-        return len(self._unread())
+        return len(self._unread_entries())
 
 
 def _wants_answer(entry: BufferedMessage) -> bool:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 # This is the right that makes a client an operator, in the form of arguments for ``rights.may``.
 OPERATE: Final = ("administer", "the mesh")
+# This wildcard pattern matches every name.
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
 # A job id has at most 200 characters, including any "owner:" prefix.
@@ -69,6 +70,7 @@ class ClientJobs:
 
     ``rights.may`` only answers a question. ``rights.check`` also ties the running request to that right, so that the
     request is interrupted if the right is lost. That is why a check can follow a ``may`` for the same right.
+    ``rights.check_valid`` raises if the token has expired or was revoked, which can happen during any ``await``.
     """
 
     def __init__(self, rights: ClientRights, *, own_only: bool = False) -> None:
@@ -262,6 +264,7 @@ class ClientJobs:
         """
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
+        # Check only the rights that the table requires, so that losing the other one does not interrupt the request.
         is_own = status.owner == self.owner
         if full_access or not self._is_operator():
             relies_on_ask = True
@@ -293,10 +296,12 @@ class ClientJobs:
 
     def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
         """Return the error for a job that does not exist, or that belongs to somebody else."""
-        of = "" if function is None else f" of {function!r:.200}"
+        of_function = "" if function is None else f" of {function!r:.200}"
         sees_all_jobs = self._is_operator() or not self.owner
-        who = "there is no job" if sees_all_jobs else f"the token {self.rights.name!r} has no job"
-        return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; finished jobs are only kept for a limited time")
+        lead = "there is no job" if sees_all_jobs else f"the token {self.rights.name!r} has no job"
+        return UnknownJob(
+            f"{lead} {job_id!r:.200}{of_function}: check the id; finished jobs are only kept for a limited time"
+        )
 
 
 class ClientJob:

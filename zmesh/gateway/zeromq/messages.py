@@ -77,6 +77,7 @@ class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
     @property
     def lane(self) -> bytes:
         """The name of a write's lane, if its connection uses lanes. It is empty without an envelope."""
+        # Without an envelope, the first frame is the 6-byte protocol header, so this slice is empty.
         return self.head[0][REQUEST_ID_BYTES:]
 
     @property
@@ -95,6 +96,7 @@ def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
 
     A message without a header is treated as an empty request of version 1, so that its sender gets an error reply.
     """
+    # A request of version 2 without an envelope needs no search.
     if frames[0] == CLIENT_2:
         return (CLIENT_2,), frames[1:]
     envelope_length = 0
@@ -134,7 +136,7 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
             try:
                 return msgspec.json.decode(frame, type=kind)
             except (msgspec.DecodeError, UnicodeError, RecursionError):
-                # The slower decoder repairs the JSON, or explains the error.
+                # The slower decoder replaces lone surrogates, or explains the error.
                 return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)
     except UNREADABLE as error:
@@ -152,12 +154,14 @@ def message_fields(message: AgentMessage, target: Encoding, *, is_raw: bool) -> 
 
 def content_fields(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:
     """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it cannot be converted."""
+    # PACKED is MessagePack. Converting a large payload to JSON would block the event loop for too long.
     if source is Encoding.PACKED and target is Encoding.JSON and len(payload) > MAX_VALUE_BYTES:
         return {"data": payload}
     with suppress(*UNREADABLE):
         if source is not Encoding.BYTES and target is Encoding.JSON:
             return {"value": Raw(as_json(payload, is_json=source is Encoding.JSON))}
         if source is Encoding.JSON:
+            # ``write`` encodes the value as MessagePack.
             return {"value": Raw(write(msgspec.json.decode(payload)))}
         if source is Encoding.PACKED:
             return {"value": msgspec.msgpack.decode(payload, type=Raw)}

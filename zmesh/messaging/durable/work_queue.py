@@ -9,6 +9,9 @@ A *sequence* is the numbered messages from one journal to one agent at one prior
 consecutive ones. A *poison candidate* is a message that may have crashed a node. *Kept* messages are not work items,
 but also stay at their sender, because their receiver is ephemeral (``outbox/kept.py``).
 
+A work item's *target* is what it was sent to: a capability, or a *queue* (a queue group), whose agents are its
+*members*. Kept messages have no target. A *producer* is the process of the sender that numbered a span.
+
 An agent that is not PRESENT is either ABSENT (it was closed, or its node has left) or SILENT (its node is presumed
 dead). After a timeout in either state, the agent is *lost*.
 
@@ -120,13 +123,17 @@ class WorkQueue:
         takeover_s: float,
     ) -> None:
         self._runtime = runtime
+        # A ``SentSpan`` is only a range of numbers. ``spans.stored`` maps it to its row in the journal. The row's
+        # ``attempts`` maps a message's number to its count of attempts, or to ``ENDED`` once it is finished.
         self._spans = spans
+        # The shipper sends spans. Its state machine tracks those that no receiver has acknowledged yet.
         self._shipper = shipper
         self._machine = shipper.machine
         # The workload has each agent's unfinished work items. Its ``spans`` are keyed by (agent, priority, target).
         self._workload = shipper.backlog
         # A span is *assigned* once its agent's node has stored it.
         self._assigned = shipper.backlog.assigned
+        # The locator looks up agents and nodes. An agent's *home* is the node that it runs on.
         self._locator = locator
         self._acks = acks
         self._journal_id = spans.table.journal.journal_id
@@ -206,6 +213,7 @@ class WorkQueue:
     def _moves_away_from(self, agent_id: int, target: str, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
         """Choose substitutes for the oldest spans of an unreachable agent. Drop the spans if their group has ended."""
         moves: list[Move] = []
+        # ``ending`` is None unless the target is a queue group that was deleted or replaced.
         ending = self._locator.ending_of(decode_target(target))
         not_moving = (span for span in spans if span not in self._moving)
         for span in list(islice(not_moving, MOVED_AT_ONCE)):
@@ -252,10 +260,10 @@ class WorkQueue:
         }
         self._reclaimed = {(agent, priority) for agent, priority in sorted(self._reclaimed) if agent in busy}
 
-        for node_id, lasts in reclaims.items():
+        for node_id, last_numbers in reclaims.items():
             if self._locator.is_up(node_id):
-                self._reclaimed.update(lasts)
-                positions = [SequencePosition(*sequence, last) for sequence, last in lasts.items()]
+                self._reclaimed.update(last_numbers)
+                positions = [SequencePosition(*sequence, last) for sequence, last in last_numbers.items()]
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
 
     def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
@@ -268,6 +276,7 @@ class WorkQueue:
             return [span for span in (oldest, newest) if not self.is_unsent(span)]
         if reachability is Reachability.SILENT:
             return []
+        # ``finished`` counts only the current measuring period.
         has_made_progress = self._workload.finished[agent_id] > 0
         if has_made_progress:
             return []
@@ -279,8 +288,8 @@ class WorkQueue:
         """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
         if (released.to_agent, released.priority) not in self._reclaimed:
             return None
-        slow = released.last
-        self._slow_items[released.to_agent, released.priority] = slow
+        slow_item = released.last
+        self._slow_items[released.to_agent, released.priority] = slow_item
         half_of_work = self._workload.unfinished[released.to_agent] // 2
         left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
         # Idle agents are cached, because they stop being idle as soon as they get a span.
@@ -292,7 +301,7 @@ class WorkQueue:
             stored = self._spans.stored[span]
             if span in self._moving:
                 continue
-            waits_behind_slow_item = any(self.unfinished_parts(span, after=slow))
+            waits_behind_slow_item = any(self.unfinished_parts(span, after=slow_item))
             if not waits_behind_slow_item or not may_overtake(stored.target):
                 continue
             left_to_move -= span.length
@@ -301,7 +310,7 @@ class WorkQueue:
                 other = min(idle, key=self._workload.work_of)
                 moves.append((span, other))
                 self._workload.reserve(other, span.length)
-        return self._plan(moves, after=slow)
+        return self._plan(moves, after=slow_item)
 
     def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
         if not moves:
@@ -312,6 +321,7 @@ class WorkQueue:
     def _workers_for(self, stored: StoredSpan) -> list[int]:
         """The agents that may have these work items now."""
         workers = self._locator.workers(stored)
+        # ``origin`` names the original sender's node, if this node has taken the work over from it.
         if stored.origin:
             return [worker for worker in workers if self._locator.may_forward(stored, worker)]
         return workers
@@ -334,8 +344,9 @@ class WorkQueue:
                 # Claim these members, so that newer events cannot take their room first.
                 self._workload.awaited.update(allowed)
                 return self._workload.least_busy(allowed)
-            # An event that the present members do not take returns to the backlog, where it holds up no other.
+            # No present member may take the event. Address it to the queue itself, where it blocks no other event.
             return address_of(stored.target) if heirs else None
+        # Under an access policy, another node's work may go only to the agents that ``_workers_for`` allows.
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self._workload.work_of, default=None)
         return self._locator.choose_agent(target, stored.senders[0])
@@ -364,7 +375,7 @@ class WorkQueue:
     # -- after a reassignment ------------------------------------------------------------------------------------------
 
     def reassigned(self, before: SentSpan, parts: list[SentSpan]) -> None:
-        """End the parts of a span that are committed for another agent now."""
+        """End these parts of the old span ``before``, now that they are committed for another agent."""
         stored = self._spans.stored.get(before)
         if stored is None:
             return  # The span has just expired.
@@ -498,6 +509,7 @@ class WorkQueue:
         for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
             stored = self._spans.stored[span]
             stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_left(span)), ENDED)
+            # A span without a target has kept messages. One of the oldest may have crashed the node that lost them.
             if not stored.target and len(lost) < SUSPECTED_SPANS:
                 stored.is_poison_candidate = True
             self._spans.unmark_kept(span)
@@ -536,7 +548,9 @@ class WorkQueue:
         spans = self._workload.spans_of(*sequence, position.last)
         assigned = ranges_of(part for span in spans for part in self.unfinished_parts(span))
         producers = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
-        # Earlier versions ignore the producers, so ``last`` must not exceed the last number that this journal knows.
+        # The receiver drops the unlisted messages up to ``last``. If this journal was rolled back, it has forgotten
+        # some messages, which must not be dropped. ``producers`` tells the receiver which numbers are still known here.
+        # Earlier versions of zmesh ignore that field, so ``last`` is capped at the last known number too.
         last = 0
         if producers:
             _, last_known = producers[-1]
@@ -575,6 +589,8 @@ class ReceivedWork:
         progress: WorkProgress,
     ) -> None:
         self._runtime = runtime
+        # The state machine decides which message is delivered next, and the dispatcher passes it to the handler.
+        # ``updates`` writes attempts to the journal, and ``progress`` reports them to the sender.
         self._machine = machine
         self._spans = spans
         self._updates = updates
@@ -694,6 +710,7 @@ class ReceivedWork:
 
         # Every stored number that is not in one of these ranges is gone.
         here = [(span.first, span.last) for span in unended]
+        # A dead letter (a message that has failed for good) is not gone until it is on a permanent disk.
         here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
         here.sort()
         history = self._spans.table.history_of(*sequence)
@@ -721,11 +738,11 @@ class ReceivedWork:
         dispatched = self._dispatcher.stalled(now, sequence)
         if dispatched is None:
             # No handler is slow, but the sequence may still be blocked, as by an item that waits for its next attempt.
-            blocked = self._machine.blocked_after(now, sequence, STALLED_S / 2)
-            if blocked is None:
+            blocked_after = self._machine.blocked_after(now, sequence, STALLED_S / 2)
+            if blocked_after is None:
                 return None
             is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
-            return blocked if is_suspended else None
+            return blocked_after if is_suspended else None
 
         self._machine.suspend(now, sequence, SUSPENSION_S)
         return self._take_back_unstarted(dispatched)

@@ -36,11 +36,11 @@ class _WaitingRecords(NamedTuple):
     """A record group that waits for its sender to become known, with the arguments for its delivery."""
 
     until: float  # The records are refused if their sender is still unknown at this time.
-    outbox: Outbox
+    outbox: Outbox  # The way back to the sender. Its ``origin`` identifies the sender's node.
     record_group: RecordGroup
-    first: int
+    first: int  # The number of the first record.
     timestamp: int
-    credit_bytes: int
+    credit_bytes: int  # Each record uses this much of ``credit_window``.
     credit_window: CreditWindow
     callbacks: list[Callable[[], None]]  # These are called once the record group no longer waits.
 
@@ -81,6 +81,7 @@ class MessageAccessCheck:
         """
         key = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         waiting = self._waiting.get(key)
+        # Without a verdict, the records must wait: for their sender to become known, or behind earlier records.
         verdict = self._verdict(outbox, record_group) if waiting is None else None
         if verdict is None:
             self._runtime.timers.wake()
@@ -146,6 +147,7 @@ class MessageAccessCheck:
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
             return None
+        # These messages are not *sealed* (end-to-end encrypted), which a policy can require.
         return all(verdicts) and all(self._access.may_publish_unsealed(node_id, group) for group in groups)
 
     def _refuse(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
@@ -169,6 +171,8 @@ class MessageAccessCheck:
                 if verdict:
                     unfinished = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 else:
+                    # The sender never became known, so it may be forged. That is not counted while this node is
+                    # *suspended*: it then refuses everything, because it cannot write its audit log.
                     if verdict is None and not self._access.is_suspended:
                         self._access.count_impostor(outbox.origin.node_id, record_group.from_agent)
                     self._refuse(outbox, record_group, first)
@@ -182,6 +186,6 @@ class MessageAccessCheck:
 
 
 def _group_of(queued: bytes) -> str:
-    """Return the name of the group, with which the payload of a QUEUED record begins."""
+    """Return the group (the topic) that was published to, with which the payload of a QUEUED record begins."""
     group, _, _ = queued.partition(b"\0")
     return group.decode("utf-8", "replace")

@@ -16,7 +16,7 @@ from zmesh.base.public import exported_from
 
 @exported_from("zmesh")
 class Progress(Struct, array_like=True, frozen=True):
-    """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
+    """A handler's report of how far it has got with a request."""
 
     fraction: Annotated[float, Meta(ge=0, le=1)] | None
     """The completed fraction from 0 to 1, or None if it is unknown."""

@@ -9,6 +9,9 @@ Apart from the held frames, the publishing node keeps a *history* of its recent 
 
 ``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``RetainedStore`` stores the last messages for agents that
 join late, and ``ReplayMachine`` fetches them.
+
+Each of these four classes has a section below, which can be read by itself. In names, a *record* is a message, and a
+*group* is a topic.
 """
 
 from __future__ import annotations
@@ -161,6 +164,7 @@ class TopicPublisher:
         """Create a topic, or continue the one that ``past`` describes.
 
         ``away`` is a live collection of the nodes that are dead or have left. Call ``release`` when one is added.
+        ``least_wait_s`` is the configured minimum of all timeouts.
         """
         self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
@@ -169,8 +173,8 @@ class TopicPublisher:
         self.subscribers: dict[str, _Subscriber] = {}
         # While this is false, some subscriptions may not have reached the publish socket: see ``send_directly``.
         self._are_all_listening = True
-        self.held_bytes = 0
-        self.next_record = past.next_record
+        self.held_bytes = 0  # The total size of the frames in ``_held``.
+        self.next_record = past.next_record  # The next published message gets this number.
         self.was_published_to = False
         self._past = past
 
@@ -305,9 +309,11 @@ class TopicPublisher:
     def rewind(
         self, now: float, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]
     ) -> tuple[int, int]:
-        """Start a subscriber at the first message since the time ``since``, and hold the frames that it needs.
+        """Move a late subscriber back, so that it also gets the messages that were published since the time ``since``.
 
-        The history supplies that message's number ``first``, and the ``frames`` that it still has, up to the newest.
+        ``first`` is the number of the earliest such message. ``frames`` are those that the history still has, up to the
+        newest, and they are held again.
+
         Returns (number of the first message, number of the oldest that can still be sent). Those in between are lost.
         """
         held = {frame.first: frame for frame in (*frames, *self._held)}
@@ -334,7 +340,8 @@ class TopicPublisher:
         subscriber = self.subscribers.get(node_id) or self._get_or_add_subscriber(now, node_id, position)
         end = self.next_record
         if subscriber.position < position <= end:
-            # A subscriber that reports late is reminded later, or it would ask for frames that it has yet to read.
+            # A TAIL signal would make a slow subscriber request frames that it has merely not read yet. So the longer
+            # this report took, the longer the next signal waits.
             wait_s = TAIL_WAIT.first_s
             if 2 * (now - subscriber.progress_at) > wait_s:
                 wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
@@ -355,10 +362,12 @@ class TopicPublisher:
         self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
     ) -> tuple[PublisherEffect, ...]:
         """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``."""
+        # A known subscriber *continues* if it asks for nothing that it has acknowledged before.
         is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
         subscriber = self._get_or_add_subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
+        # Choose ``recent``, the part of the history from which this subscriber may be repaired.
         if subscriber.lagging and subscriber.has_skipped:
             # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
             # the history only if a few of them close its gap completely.
@@ -544,6 +553,7 @@ class TopicSubscriber(Generic[T]):
         # This is the number of the next message, or None until the publisher has answered the subscription.
         self.expected: int | None = None
         self.handlers = 1  # This many agents get each message.
+        # On this side, "held" refers to the agents' handlers, and not to frames that are kept for repairs.
         self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
         self.known_end = 0  # The publisher has published everything below this number.
         self._buffered: dict[int, _BufferedFrame[T]] = {}  # The key is the number of a frame's first message.
@@ -585,6 +595,7 @@ class TopicSubscriber(Generic[T]):
 
         Returns True if it must be delivered. Otherwise nothing has changed.
         """
+        # Testing ``held_bytes`` before ``is_full`` saves a property call while the handlers are idle.
         is_next_and_newest = first == self.expected and first >= self.known_end
         if not is_next_and_newest or self._urgent_bytes or (self.held_bytes and self.is_full):
             return False
@@ -637,7 +648,7 @@ class TopicSubscriber(Generic[T]):
         return effects
 
     def receive_position(self, now: float, position: int) -> None:
-        """Record that everything below ``position`` has been published (TAIL)."""
+        """Process the publisher's own position, as from a TAIL signal: everything below it has been published."""
         self.known_end = max(self.known_end, position)
         if self.expected is not None:
             self._update_repair_timer(now)
@@ -810,7 +821,10 @@ class ReplayPage(Struct, frozen=True):
 
 
 class RetainedStore:
-    """The last ``last`` messages of each key; those without a key share one. Beyond a limit, the oldest are evicted."""
+    """Keeps the newest messages of each key. ``last`` is how many. Messages without a key share the key "".
+
+    Beyond ``limit_bytes`` or ``max_keys``, the oldest messages of all are evicted.
+    """
 
     __slots__ = ("_by_key", "_limit_bytes", "_max_keys", "_records", "evicted", "last", "size")
 
@@ -955,6 +969,7 @@ class ReplayMachine:
 
     def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
         """Process a page, and return the records for the agent. ``last`` is that of the request that it answers."""
+        # The first page is requested by a count, ``last``. Later ones are requested by number, with a ``last`` of 0.
         is_first_page = self.next_first is None and last != 0 and last == self._last
         is_next_page = last == 0 and page.first == self.next_first
         is_expected = (is_first_page or is_next_page) and page.first <= page.until
@@ -971,6 +986,7 @@ class ReplayMachine:
         return [record for record in page.records if record.number < self.live_from]
 
     def released(self, size: int) -> None:
+        """Record that the handler has finished with ``size`` bytes."""
         self.held_bytes -= size
 
     def handle_timeout(self, now: float) -> ReplayRequest | None:

@@ -50,6 +50,7 @@ class HedgedRequest:
         # Maps each open attempt to its link, and to the lowest number that its record can have.
         self._open_attempts: dict[int, tuple[Outbox, int]] = {}
         self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
+        # These attempts began while another was still open.
         self._hedges: dict[int, None] = {}
         # This maps each finished attempt to its answer or its error.
         self._results: dict[int, AgentMessage | BaseException] = {}
@@ -61,6 +62,7 @@ class HedgedRequest:
 
     async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
+        # ``slow_peers`` tracks the late nodes, and notifies its ``watchers``, an ordered set of callbacks.
         watchers = self._router.slow_peers.watchers
         now = self._clock()
         caller = asyncio.current_task()
@@ -162,8 +164,8 @@ class HedgedRequest:
         else:
             self._statistics.requests_failed_over += 1
         self._record_attempt(attempt, destination)
-        answer = self._ask(destination, self._deadline - now)
-        self._tasks[attempt] = asyncio.get_running_loop().create_task(answer, context=self._context.copy())
+        asking = self._ask(destination, self._deadline - now)
+        self._tasks[attempt] = asyncio.get_running_loop().create_task(asking, context=self._context.copy())
         self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
         self._set_timer(now)
 

@@ -60,6 +60,7 @@ class ConsulCatalog:
     def __init__(self, address: ConsulAddress, least_wait_s: float = 0.0) -> None:
         """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
         self._url = address.url
+        # Each request has this timeout. ``least_wait_s`` is the configured minimum of all timeouts.
         self._answer_s = max(ANSWER_S, least_wait_s)
         token = address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
         # A token that comes from a file ends with a newline.
@@ -89,9 +90,10 @@ class ConsulCatalog:
         await self._ask("PUT", "agent/service/register", self._answer_s, query, msgspec.json.encode(service))
 
     async def renew(self) -> bool:
+        """Report that this node is alive. Returns False if the agent has lost its registration."""
         try:
             await self._ask("PUT", f"agent/check/pass/service:{self._id}", self._answer_s)
-        except _Unknown:
+        except _NotRegistered:
             return False
         return True
 
@@ -99,7 +101,7 @@ class ConsulCatalog:
         if self._id:
             try:
                 await self._ask("PUT", f"agent/service/deregister/{self._id}", timeout_s)
-            except _Unknown:
+            except _NotRegistered:
                 return
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
@@ -160,7 +162,7 @@ async def _read(url: str, response: aiohttp.ClientResponse) -> bytes:
     return bytes(data)
 
 
-class _Unknown(PeerError):
+class _NotRegistered(PeerError):
     """The agent does not know the service or check: it has lost its data, or somebody has removed the service."""
 
 
@@ -171,7 +173,7 @@ def failure_of(url: str, status: int, data: bytes) -> NetworkError:
         return Refused(f"{url} says: {text}: {PERMISSION}")
     # Before version 1.11, Consul reports an unknown check as a server error.
     if status == NOT_FOUND or (status == SERVER_ERROR and "does not have associated TTL" in text):
-        return _Unknown(f"{url} says: {text}")
+        return _NotRegistered(f"{url} says: {text}")
     return PeerError(f"{url} says: {status} {text}")
 
 

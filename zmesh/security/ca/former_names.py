@@ -1,5 +1,7 @@
 """``HOME/MESH/authority/former-names.msgpack``: the names of forgotten ephemeral machines, in a file of fixed size.
 
+An *ephemeral* machine, such as a container, is expected to vanish. The authority later *forgets* it, freeing its name.
+
 The certificate of a forgotten ephemeral machine stays valid until it expires. So when another machine gets its name,
 the authority must sign a ruling that cancels the earlier certificate. Most names are never used again, and need no
 ruling. A Bloom filter tells the two cases apart however many machines have come and gone: a false positive only costs
@@ -67,6 +69,7 @@ class FormerNames:
 
 def _positions(name: str) -> list[tuple[int, int]]:
     """The bits of a name: for each, the index of its byte, and its mask."""
+    # Each 4 bytes of the digest serve as one of the filter's hashes.
     digest = hashlib.blake2b(name.encode(), digest_size=4 * HASHES).digest()
     numbers = [int.from_bytes(digest[at : at + 4]) % (8 * FILTER_BYTES) for at in range(0, len(digest), 4)]
     return [(number // 8, 1 << (number % 8)) for number in numbers]

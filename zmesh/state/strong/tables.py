@@ -4,6 +4,13 @@ Other nodes rely on everything in this file: on a vote, or on an entry that coun
 damaged, the whole file is marked as damaged. The node then serves and stores nothing, and does not vote until the
 leader has removed it from the group and admitted it again. Dropping only the damaged end of the log, as after a torn
 write, could undo committed entries.
+
+``RaftLog`` is the entry point, and a section for each table follows it. The *hard state* is Raft's term and vote. The
+log is stored in rows of ``(position, head, data)``: the index of the row's first entry, a header with a checksum, and
+the payloads of one or more entries. A snapshot is stored in *pieces*, which error messages call chunks.
+
+All SQL runs on the journal's thread. A method that takes ``done`` returns at once, and ``done(result, error)`` is
+called later. A method whose name ends in ``_now`` blocks instead.
 """
 
 from __future__ import annotations
@@ -55,7 +62,7 @@ class RaftLog:
         self.values = ValueTable(journal)
         # The last written row is remembered as its position, its head, and the index after its entries.
         self._last_row: tuple[int, bytes, int] | None = None
-        self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
+        self.damage = journal.run(lambda connection: read_marks(connection, parts=1)).get(_WHOLE, "")
 
     @property
     def is_damaged(self) -> bool:
@@ -78,7 +85,7 @@ class RaftLog:
     ) -> None:
         """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
         rows = []
-        end = 0
+        end = 0  # The index after the previous batch, where the next one must begin.
         for batch in entries:
             check(
                 batch.payloads and end in (0, batch.first),
@@ -87,12 +94,13 @@ class RaftLog:
             rows.append(_pack_entries(batch))
             end = batch.end
 
-        is_plain = len(rows) == 1 and hard_state is None and not truncate_from
-        # A plain append directly behind the last written row needs only one statement, with these parameters.
+        is_single_insert = len(rows) == 1 and hard_state is None and not truncate_from
+        # ``append`` first reads where the log ends. A single row that follows the last written one can skip that read:
+        # ``_INSERT_BEHIND``, with these parameters, inserts it only if the log still ends with that row.
         fast_append = None
         if rows:
             position, head, data = rows[-1]
-            if is_plain and self._last_row is not None:
+            if is_single_insert and self._last_row is not None:
                 last_position, last_head, last_end = self._last_row
                 if last_end == position:
                     fast_append = (position, head, data, last_position, last_head)
@@ -104,11 +112,13 @@ class RaftLog:
             if truncate_from:
                 truncate(connection, truncate_from)
             if rows:
+                # ``claim`` raises if the disk is too full. The *headroom* is space that normally stays free.
                 self._journal.claim(sum([len(data) for _, _, data in rows]), may_use_headroom=may_use_headroom)
                 if fast_append is None or not connection.execute(_INSERT_BEHIND, fast_append).rowcount:
                     append(connection, rows, _end_of_snapshot)
 
-        self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_plain)
+        # Every write is all or nothing. ``is_atomic`` only tells the journal that one statement makes all changes.
+        self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_single_insert)
 
     def compact(self, index: int, done: Done[None] | None = None) -> None:
         """Delete the entries up to ``index`` that the snapshot contains. The journal may delay this write."""
@@ -216,14 +226,14 @@ def _read(connection: sqlite3.Connection) -> StoredLog:
 
 def _verify(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
     """Check every row. Returns the result of ``read_hard_state``. Raises ``Unreadable``."""
-    read_pieces(connection)
+    _verify_pieces(connection)
     read_entries(connection, _end_of_snapshot(connection))
     return read_hard_state(connection)
 
 
 def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
     """Mark the file if any part is damaged, and leave it unchanged until it is reset."""
-    if read_marks(connection, 1):
+    if read_marks(connection, parts=1):
         return []
     try:
         _, is_repaired = _verify(connection)
@@ -252,7 +262,7 @@ _INSERT_BEHIND: Final = (
     "INSERT INTO entries SELECT ?, ?, ? "
     "WHERE (SELECT position, head FROM entries ORDER BY position DESC LIMIT 1) = (?, ?)"
 )
-_BEFORE: Final = "SELECT * FROM entries WHERE position < ? ORDER BY position DESC LIMIT 1"
+_SELECT_ROW_BEFORE: Final = "SELECT * FROM entries WHERE position < ? ORDER BY position DESC LIMIT 1"
 _SIZE_BYTES: Final = 4
 
 
@@ -296,6 +306,7 @@ def append(
     happens when a failed write is repeated just after a snapshot has covered some of its entries.
     """
     first, _, _ = rows[0]
+    # Find the index that must come next. The query returns one row, or none if the log is empty.
     expected = 0
     for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
         expected = _end_of_row(position, head)
@@ -333,7 +344,7 @@ def term_at(connection: sqlite3.Connection, index: int) -> int | None:
 
 def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | None:
     """The last row that begins before this entry."""
-    for position, head, data in connection.execute(_BEFORE, (index,)).fetchall():
+    for position, head, data in connection.execute(_SELECT_ROW_BEFORE, (index,)).fetchall():
         batch = _unpack_entries(position, head, data)
         if batch is None:
             raise Unreadable(f"the Raft log entries from {position} onwards have checksum mismatches")
@@ -401,7 +412,8 @@ HARD_STATE_TABLES: Final = tuple(
 )
 _READ: Final = tuple(f"SELECT state, checksum FROM {name}" for name in _COPIES)  # noqa: S608  # the two names above
 _WRITE: Final = tuple(f"INSERT OR REPLACE INTO {name} VALUES (1, ?, ?)" for name in _COPIES)  # noqa: S608  # as above
-_FIELDS: Final = struct.Struct("<QQHH")
+# The term, the commit index, and the lengths of the vote and the group id. Those two follow, then the node's name.
+_HARD_STATE_HEAD: Final = struct.Struct("<QQHH")
 
 
 class StoredHardState(NamedTuple):
@@ -419,7 +431,7 @@ class StoredHardState(NamedTuple):
 
 def write_hard_state(connection: sqlite3.Connection, state: StoredHardState) -> None:
     vote = state.vote.encode()
-    head = _FIELDS.pack(state.term, state.commit, len(vote), len(state.group_id))
+    head = _HARD_STATE_HEAD.pack(state.term, state.commit, len(vote), len(state.group_id))
     body = head + vote + state.group_id + state.node.encode()
     for statement in _WRITE:
         connection.execute(statement, (body, crc32(body)))
@@ -447,12 +459,12 @@ def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | N
 def _unpack_hard_state(body: object, checksum: object) -> StoredHardState | None:
     if not isinstance(body, bytes) or crc32(body) != checksum:
         return None
-    term, commit, vote_bytes, group_bytes = _FIELDS.unpack_from(body)
-    group_start = _FIELDS.size + vote_bytes
-    node_start = _FIELDS.size + vote_bytes + group_bytes
+    term, commit, vote_bytes, group_bytes = _HARD_STATE_HEAD.unpack_from(body)
+    group_start = _HARD_STATE_HEAD.size + vote_bytes
+    node_start = _HARD_STATE_HEAD.size + vote_bytes + group_bytes
     return StoredHardState(
         term,
-        body[_FIELDS.size : group_start].decode(),
+        body[_HARD_STATE_HEAD.size : group_start].decode(),
         commit,
         body[group_start:node_start],
         body[node_start:].decode(),
@@ -480,6 +492,7 @@ Submit = Callable[[Callable[[sqlite3.Connection], None], Done[None] | None], Non
 _PIECE_BITS: Final = 24
 _COUNT: Final = "SELECT count(*) FROM pieces WHERE row >= ? AND row < ?"
 _DELETE_PIECES: Final = "DELETE FROM pieces WHERE row >= ? AND row < ?"
+# The snapshot's number, last index, last term and count of pieces. The configuration follows.
 _SNAPSHOT_HEAD: Final = struct.Struct("<QQQQ")
 
 
@@ -493,7 +506,7 @@ class StoredSnapshot(NamedTuple):
 
 
 class _Draft:
-    """A snapshot that is being written. The journal's thread chooses its number."""
+    """Shares a new snapshot's number among its queued writes. It is 0 until ``_begin`` has run and chosen it."""
 
     number = 0
 
@@ -567,7 +580,7 @@ class SnapshotTable:
     ) -> None:
         check(draft.number, "a chunk was written to a Raft snapshot that was never started")
         rows = {draft.number << _PIECE_BITS | piece: data for piece, data in pieces.items()}
-        # Only a snapshot frees the room of deleted values.
+        # A snapshot may use the disk's last free space, because only a snapshot frees the space of deleted values.
         _insert(self._journal, rows, values, connection, may_use_headroom=True)
 
     def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
@@ -623,7 +636,7 @@ def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot |
     return 0, None
 
 
-def read_pieces(connection: sqlite3.Connection) -> None:
+def _verify_pieces(connection: sqlite3.Connection) -> None:
     """Check every piece of the present snapshot, and every large value. Raises ``Unreadable``."""
     number, snapshot = read_snapshot(connection)
     for piece in range(0 if snapshot is None else snapshot.pieces):

@@ -7,6 +7,9 @@ for a *probation* time before they get a vote.
 A *spare* node is one that could replace a voter. A node is *relayed* if the voters can reach it only through a relay,
 which makes it a worse voter. An operator can *add* a node, so that it votes whenever it is up, or *remove* it.
 
+A node's name is that of its machine, such as "desk", or has a suffix, as in "desk/2". Its *zone* is a configured
+location, such as a data center.
+
 A new node gets its vote in these stages:
 
 1. It has been up for ``settle_s``, and can become a learner.
@@ -52,12 +55,12 @@ SHORTLIST: Final = 32  # The planner runs several times per second, so it consid
 # The probation of a former voter is the time that it was away, divided by this number.
 PROBATION_DIVISOR: Final = 5
 
-# A node with a lower rank is more likely to stay.
+# Each node announces how it was started, as its ``VoterPreference``. A node with a lower *rank* is more likely to stay.
 RANKS: Final[Mapping[int, int]] = {
-    VoterPreference.STAYS: 0,
-    VoterPreference.NAMED: 0,
-    VoterPreference.UNNAMED: 1,
-    VoterPreference.WORKER: 2,
+    VoterPreference.STAYS: 0,  # It is configured as a voter, as ``zmesh-node`` is.
+    VoterPreference.NAMED: 0,  # Its program has chosen its name.
+    VoterPreference.UNNAMED: 1,  # It has taken any free name of its machine.
+    VoterPreference.WORKER: 2,  # It is a child process of a server or a pool.
 }
 # A node that refuses to vote ranks last.
 NEVER_RANK: Final = 3
@@ -107,7 +110,7 @@ class AvailableNode(NamedTuple):
         if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:
             voter_preference = VoterPreference.UNNAMED if "/" in record.node_id else VoterPreference.NAMED
         name = record.node_id
-        is_relayed = bool(record.via)
+        is_relayed = bool(record.via)  # ``via`` lists the node's relays.
         return cls(
             name, record.zone, record.incarnation, record.machine, voter_preference, record.voter_count, is_relayed
         )
@@ -133,6 +136,7 @@ def available_nodes(
         if node.is_relayed and node.name in voters:
             node = node._replace(is_relayed=_is_behind_nat(record, voting, records))
         elif node.is_relayed:
+            # Each node's record lists the members that it reaches only through a relay.
             is_reported = any(node.name in voter.relayed_members for voter in voting)
             node = node._replace(is_relayed=is_reported or not is_direct(node.name))
         nodes.append(node)
@@ -174,7 +178,7 @@ class PlannedMembers(NamedTuple):
 
 
 class VoterPlan(NamedTuple):
-    """What the store itself holds about its voters, so that every leader plans the same."""
+    """An input of the planner: past voters and operators' choices. They are stored, so that all leaders agree."""
 
     # These nodes have had a vote, in the order in which they first got it.
     past_voters: tuple[str, ...] = ()
@@ -271,6 +275,7 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     added_rounded_up = len(added) if len(added) % 2 else len(added) + 1
     size = max(_round_down_to_odd(len(chosen)), added_rounded_up)
     fillers = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
+    # Fill the places from these lists in order, without duplicates. With too few nodes, use a smaller odd number.
     best_first = list(dict.fromkeys(node.name for node in (*added, *chosen, *fillers, *allowed)))
     possible_size = _round_down_to_odd(min(size, len(best_first)))
     return best_first[:possible_size]
@@ -348,6 +353,7 @@ class _RelayedNodes:
         self._direct_since: dict[str, float] = {}
 
     def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
+        # Both tables are rebuilt from their previous contents, so that nodes that are down drop out.
         before = self._relayed_from
         direct_since = self._direct_since
         self._relayed_from = {}
@@ -358,6 +364,7 @@ class _RelayedNodes:
                 delay_s = self._settings.relayed_s if name in voters else 0.0
                 self._relayed_from[name] = before.get(name, now + delay_s)
             elif name in before and name not in voters:
+                # This non-voter was relayed, and is directly reachable now. Keep it marked until that has lasted.
                 since = direct_since.get(name, now)
                 was_relayed_s = since - before[name]
                 if now - since < min(self._settings.stay_s, was_relayed_s):
@@ -459,7 +466,8 @@ class VoterPlanner:
         for name in voters:
             self._voter_last_up_at.setdefault(name, began_at)
 
-        # ``_up_since`` still lists the nodes of the last call. That may be long ago, and they have been up until now.
+        # The previous call may have been long ago. The nodes that it saw, which ``_up_since`` still lists, count as
+        # having been up until now.
         self._voter_last_up_at |= {name: now for name in self._voter_last_up_at if name in self._up_since}
         self._requested_counts |= {
             name: _CountRequest(request.count, now)
@@ -576,8 +584,8 @@ class VoterPlanner:
         if new_learners:
             return PlannedMembers(present.voters, (*present.learners, *new_learners))
 
-        # Step 3: choose the voters among the nodes that have the log now.
-        # A relayed node must not get a vote merely because it has caught up before a better node.
+        # Step 3: choose the voters among the present ones and the learners that have caught up. A relayed learner
+        # counts only if step 2 chose it, or it could get a vote merely by catching up before a better node.
         promotable = [
             node.name
             for node in past_probation
@@ -595,6 +603,7 @@ class VoterPlanner:
             if not voters:
                 return None
         elif not voters or self._should_wait(now, present, voters, voters_after_catch_up, damaged, voter_plan):
+            # No node qualifies, or a better choice may soon be possible.
             voters = list(present.voters)
         elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, undamaged, damaged, voter_plan):
             # A spare node may soon make it unnecessary to shrink to one voter.
@@ -605,6 +614,7 @@ class VoterPlanner:
             voters = voters[:MIN_VOTERS]
             self._grew_to_three_at = now
         elif len(voters) > len(present.voters) and has_just_grown:
+            # Let the three voters settle before adding more.
             voters = list(present.voters)
 
         learners = tuple(name for name in members if name not in voters)
@@ -772,6 +782,7 @@ class VoterPlanner:
 
 def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], voter_plan: VoterPlan) -> str:
     """Why an operator cannot give a node a vote, or take it away; "" if that is safe. ``nodes`` may hold the store."""
+    # ``vote`` is True to add the node, False to remove it, and None to leave the choice to the planner again.
     if vote is None:
         return ""
     after = voter_plan._replace(choices={**voter_plan.choices, name: vote})

@@ -234,6 +234,7 @@ class OpenSimulatedEnvironment:
         self.signer = SimulatedBroadcastSigner(host.identity)
         settings = membership_settings(config.effective_timings)
         rulings = SimulatedRulings(host, config.mesh_name)
+        # ``process`` is the membership protocol, and not the host's process. The node uses it through ``control``.
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
         self.control = SimulatedControl(self.process)
         self.listen_host = "*"
@@ -287,7 +288,7 @@ class OpenSimulatedEnvironment:
 
 
 class SimulatedPlanes:
-    """The ``Environment`` in ``AgentNetwork(config, place.planes)``, for the program on one host.
+    """The ``Environment`` in which the ``AgentNetwork`` of one simulated host runs.
 
     It connects a real node to a simulated host: the host's process passes its messages and timeouts in here, and they
     reach the node's data plane or its membership protocol. Only one network can be joined at a time.
@@ -320,7 +321,7 @@ class SimulatedPlanes:
     def receive(self, now: float, sender: str, message: Any) -> bool:
         """Pass a message to the data plane or the control plane. Returns False if it belongs to neither."""
         opened = self._open
-        if isinstance(message, CARRIED):
+        if isinstance(message, CARRIED):  # These are the message types of the data plane.
             if opened is not None and opened.is_open:
                 opened.transports.receive(sender, message)
             return True

@@ -6,6 +6,9 @@ the history.
 
 The kinds of edges in the cycle determine the anomaly. G0 has only ww edges, and G1c also has wr edges. G-single has
 exactly one rw edge, and G2 may have more.
+
+The edges depend on the order of each key's *versions*. Either the store reports version numbers (``WriteVersion``,
+``ReadVersion``), or the key is a list that only grows (``Append``, ``ReadList``), whose length is its version.
 """
 
 from __future__ import annotations
@@ -113,16 +116,19 @@ def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
 
 def _add_real_time_edges(graph: Graph, transactions: list[Operation]) -> None:
     """Order each transaction after those that had ended when it started, without edges that follow from others."""
-    known = [number for number, transaction in enumerate(transactions) if transaction.result not in (FAILED, UNKNOWN)]
+    committed = [
+        number for number, transaction in enumerate(transactions) if transaction.result not in (FAILED, UNKNOWN)
+    ]
     # Each event is (time, is_end, transaction), so starts sort before the ends at the same time.
     starts = [
         (transaction.started_at, False, number)
         for number, transaction in enumerate(transactions)
         if transaction.result is not FAILED
     ]
-    ends = [(transactions[number].ended_at, True, number) for number in known]
+    ends = [(transactions[number].ended_at, True, number) for number in committed]
     # These transactions have ended, and none of them precedes another that has ended.
     latest: dict[int, None] = {}
+    # Maps a transaction to ``latest`` at its start. When it ends, it replaces those, because it comes after them.
     before: dict[int, list[int]] = {}
     for _, is_end, number in sorted(starts + ends):
         if not is_end:

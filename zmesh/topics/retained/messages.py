@@ -26,10 +26,10 @@ MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 PAGE_BYTES: Final = 256 * 1024
 # A value's fields other than its topic, key and payload take at most about this much.
 FIELD_BYTES: Final = 64
-# For this long after a value has expired, it is still delivered to subscribers whose last event is older. The time
-# covers two polls of an idle subscriber.
+# A value with a short ttl may expire between two polls, which would leave a subscriber with the event that the value
+# replaced. So such a subscriber still gets it for this long after its expiry: two polls of an idle subscriber.
 CORRECTION_MS: Final = 60_000
-# Clocks that differ by more than this disagree.
+# A server uses its own clock while that is within this distance of the time that the servers share (``clock.py``).
 CLOCK_TOLERANCE_US: Final = 1_000_000
 
 _Topic = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
@@ -58,13 +58,14 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
     node_id: str
     incarnation: Count
     from_agent: Annotated[int, Meta(ge=0)]
-    number: Count
+    number: Count  # The publisher's number for the message.
     # The time of publication, by the publisher's clock and by the server's. Only the latter orders publishers. It is in
     # microseconds, because a program can publish through two machines within one millisecond.
     published_at_ms: _Milliseconds
     ordered_at_us: Annotated[int, Meta(ge=0, lt=1 << 60)]
     # With 0, the value never expires.
     ttl_ms: _Milliseconds
+    # This names the classes of a typed event.
     classes: Annotated[str, Meta(max_length=MAX_TRACE_CHARS)] = ""
 
     @property
@@ -86,8 +87,8 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
     def _rank(self) -> tuple[int, bool, int, int]:
         """Order the values of one process.
 
-        A tombstone has the number of the message that it clears, and ranks above it. A ttl may be written after its
-        value.
+        A tombstone has the number of the message that it clears, and ranks above it. The same message may be written
+        first without its ttl and then with it, so the ttl breaks a tie.
         """
         return self.number, not self.payload, self.published_at_ms, self.ttl_ms
 

@@ -26,12 +26,14 @@ _READ_RIGHTS: Final = 0x8000_0000 | 0x2000_0000 | 0x20 | 0x8 | 0x1
 
 ACL_HEADER: Final = struct.Struct("<2xHH2x")  # the size in bytes, and the number of entries
 _ENTRY_HEADER: Final = struct.Struct("<BxHI")  # the type, the size in bytes, and the rights
-_ALLOWING_TYPES: Final = (0x0, 0x9)
-_DENYING_TYPES: Final = (0x1, 0x6, 0xA, 0xC)
+_ALLOWING_TYPES: Final = (0x0, 0x9)  # ACCESS_ALLOWED, and its CALLBACK variant
+_DENYING_TYPES: Final = (0x1, 0x6, 0xA, 0xC)  # ACCESS_DENIED, and its OBJECT, CALLBACK and CALLBACK_OBJECT variants
 
 
 def owner_only(user: str, *, is_directory: bool) -> str:
     """A security descriptor, as SDDL text, that gives all rights to one SID, and inherits none from its parent."""
+    # "O:" names the owner, and "D:P" begins an ACL that inherits nothing. Its entry allows ("A") full access ("FA").
+    # With "OICI", a directory's files and subdirectories inherit that entry.
     inheritance = "OICI" if is_directory else ""
     return f"O:{user}D:P(A;{inheritance};FA;;;{user})"
 

@@ -92,6 +92,7 @@ def remove_file(path: Path) -> None:
 
 @contextmanager
 def path_of_bytes(data: bytes) -> Iterator[str]:
+    """Yield the path of a private temporary file that contains the data."""
     import tempfile
 
     path = Path(tempfile.gettempdir(), f"zmesh-{os.urandom(8).hex()}")
@@ -108,7 +109,8 @@ def path_of_bytes(data: bytes) -> Iterator[str]:
 _LOCKFILE_FAIL_IMMEDIATELY: Final = 0x1
 _LOCKFILE_EXCLUSIVE_LOCK: Final = 0x2
 _ERROR_LOCK_VIOLATION: Final = 33
-# Nobody else can read or write locked bytes. So this ``OVERLAPPED`` structure has an offset far beyond the file's end.
+# Nobody else can read or write locked bytes, so a lock covers a single byte far beyond the file's end. The fields of
+# this ``OVERLAPPED`` structure are Internal, InternalHigh, Offset, OffsetHigh and hEvent, so the offset is 2**52.
 _LOCKED_BYTE: Final = struct.pack("PPIIP", 0, 0, 0, 1 << 20, 0)
 
 
@@ -116,6 +118,7 @@ def lock_file(descriptor: int, *, is_shared: bool = False, waits: bool = False) 
     flags = 0 if is_shared else _LOCKFILE_EXCLUSIVE_LOCK
     if not waits:
         flags |= _LOCKFILE_FAIL_IMMEDIATELY
+    # The three numbers are a reserved argument, and the low and high half of the length to lock.
     is_locked = kernel32.LockFileEx(handle_of(descriptor), flags, 0, 1, 0, ctypes.create_string_buffer(_LOCKED_BYTE))
     if not is_locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
         raise BlockingIOError(errno.EAGAIN, "another process holds the lock")
@@ -174,6 +177,7 @@ def sync_path(path: Path) -> None:
 
 
 def allocate(descriptor: int, start: int, size: int) -> bool:
+    """Reserve disk space without writing it. Returns whether that is supported, as it always is on Windows."""
     os.ftruncate(descriptor, start + size)  # Files are not sparse by default, so this takes the space.
     return True
 

@@ -14,6 +14,7 @@ _RESERVED_CHARACTER: Final = re.compile(r'[<>:"/\\|?*\x00-\x1f]')
 
 
 def why_name_is_unusable(directory: Path, name: str) -> str:
+    """Explain why ``directory`` cannot have an entry with this name. Returns "" if it can."""
     if _DEVICE.fullmatch(name):
         return "Windows reserves it for a device"
     if name.endswith((".", " ")):

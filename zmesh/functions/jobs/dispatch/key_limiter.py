@@ -43,7 +43,8 @@ GATE_DIGITS: Final = 2
 # If a job's concurrency key takes longer than this to compute, later jobs are queued without waiting for it.
 SLOW_KEY_S: Final = 1.0
 SLOW_KEY: Final = "the job is waiting for its concurrency key to be computed: cancel it if a validator hangs"
-# Threads start on demand. The limit is high, because a validator that hangs keeps its thread for good.
+# Computing a key decodes the job's arguments, which runs the validators of the user's types. One that hangs keeps its
+# thread for good, so the limit is high. Threads start on demand.
 KEY_THREADS: Final = 1024
 # An incident is reported when jobs have waited this long for a concurrency key that other jobs hold.
 STALLED_KEY_S: Final = 600.0
@@ -51,7 +52,7 @@ STALLED_KEY_S: Final = 600.0
 _KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
 
 
-class _FreeJob(NamedTuple):
+class _UnclaimedJob(NamedTuple):
     """An unclaimed job. These tuples sort in the order in which the jobs should start."""
 
     negated_priority: int
@@ -73,8 +74,8 @@ class _KeyGroup:
         self.active_jobs = Counter[str]()
         # ``waiting`` has the unclaimed jobs in start order. If the key has N free slots, the first N jobs are also in
         # ``admitted`` and in the ready queue.
-        self.waiting: list[_FreeJob] = []
-        self.admitted: dict[str, _FreeJob] = {}
+        self.waiting: list[_UnclaimedJob] = []
+        self.admitted: dict[str, _UnclaimedJob] = {}
 
 
 class KeyLimiter:
@@ -123,11 +124,11 @@ class KeyLimiter:
         self._holds: dict[str, dict[str, asyncio.Future[None]]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
         # waits until that key is below its limit.
-        self._unread: OrderedDict[str, _FreeJob] = OrderedDict()
-        self._computing: dict[str, _FreeJob] = {}
-        self._waiting: dict[str, _FreeJob] = {}
+        self._unread: OrderedDict[str, _UnclaimedJob] = OrderedDict()
+        self._computing: dict[str, _UnclaimedJob] = {}
+        self._waiting: dict[str, _UnclaimedJob] = {}
         # These jobs cannot start yet, because an earlier attempt of the same job is still running.
-        self._behind_own_attempt: dict[str, _FreeJob] = {}
+        self._behind_own_attempt: dict[str, _UnclaimedJob] = {}
 
     @property
     def is_computing_keys(self) -> bool:
@@ -137,6 +138,7 @@ class KeyLimiter:
         """Whether any job is waiting for a running attempt of one of ``job_ids`` to end."""
         for job_id in job_ids:
             for hold in self._holds.get(job_id, ()):
+                # A hold's name begins with its concurrency key (see ``update_hold``).
                 key, _, _ = hold.removeprefix(self._store.keys.hold).partition(" ")
                 group = self._groups[key]
                 if len(group.waiting) > len(group.admitted):
@@ -168,7 +170,7 @@ class KeyLimiter:
         # worker, or an earlier dispatcher. So do not try that here, but set an empty key.
         if record.worker or record.uid in self.suspects:
             self._computed_keys.setdefault(job_id, (record.uid, ""))
-        self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
+        self._place(_UnclaimedJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_hold(self, entry: KeyValue) -> None:
         """Process a hold that was written or deleted. Its name is "CONCURRENCY_KEY REVISION LEASE/JOB_ID"."""
@@ -214,7 +216,7 @@ class KeyLimiter:
 
     # -- the groups ----------------------------------------------------------------------------------------------------
 
-    def _place(self, job: _FreeJob) -> None:
+    def _place(self, job: _UnclaimedJob) -> None:
         """Put an unclaimed job into the stage that it must wait in next, or into the ready queue."""
         uid, key = self._computed_keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
@@ -281,7 +283,7 @@ class KeyLimiter:
         if not (group.waiting or group.active_jobs):
             del self._groups[key]
 
-    def _admit(self, job: _FreeJob) -> None:
+    def _admit(self, job: _UnclaimedJob) -> None:
         self._ready.add(job.job_id, at_front=job.at_front, priority=-job.negated_priority)
 
     # -- using the store -----------------------------------------------------------------------------------------------
@@ -310,9 +312,10 @@ class KeyLimiter:
         done = await retry_until_available(self._store.strong.read, reads, STORE_TIMEOUT_S)
         self._first_revision = self._first_revision or done.revision
 
-        arguments: dict[_FreeJob, list[KeyValue]] = {}
+        arguments: dict[_UnclaimedJob, list[KeyValue]] = {}
         loaded_bytes = 0
         for index, job in enumerate(jobs):
+            # This is the result of the job's read. Jobs that do not fit into this batch stay in ``_unread``.
             page = page_at(done, index)
             is_reply_full = page.more and not page.items
             if is_reply_full or loaded_bytes > MAX_VALUE_BYTES:
@@ -329,6 +332,7 @@ class KeyLimiter:
             await self._store_suspects()
         await self._compute_in_order(arguments)
         if has_suspects:
+            # This process has survived, so remove the finished jobs from the stored list.
             await self._store_suspects()
 
     async def _store_suspects(self) -> None:
@@ -339,7 +343,7 @@ class KeyLimiter:
         txn = Txn((), (write,))
         await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
 
-    async def _compute_in_order(self, arguments: dict[_FreeJob, list[KeyValue]]) -> None:
+    async def _compute_in_order(self, arguments: dict[_UnclaimedJob, list[KeyValue]]) -> None:
         """Compute the keys of a batch in threads, and place its jobs. A job with a slow key is placed later."""
         futures = {job: self._threads.run(partial(self._key_of, stored)).future for job, stored in arguments.items()}
         # Wait for the whole batch while it progresses, so that its jobs are queued together and ordered by priority.
@@ -365,7 +369,7 @@ class KeyLimiter:
         _, payload = caller_of(stored[0].value)
         return self._limit.key_of(decode_job_arguments(self._signature, payload, None).values)
 
-    def _place_computed(self, job: _FreeJob, future: _KeyFuture) -> None:
+    def _place_computed(self, job: _UnclaimedJob, future: _KeyFuture) -> None:
         if self._computing.get(job.job_id) is job:
             del self._computing[job.job_id]
             key, error = future.result()

@@ -70,6 +70,7 @@ class SubmittedSpan:
 
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:
     """Convert a dead letter into a span for another agent. Raises ``UsageError`` if the message is sealed."""
+    # ``SEALED`` is an offset that is added to the type of an end-to-end encrypted message.
     is_sealed = letter.message_type >= SEALED
     if is_sealed:
         raise UsageError(
@@ -90,6 +91,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
         expires_ms=0,  # The message never expires.
         payloads=letter.payloads,
         payload_bytes=letter.payload_bytes,
+        # The capability or queue group whose agents may handle the message, if there is one.
         target=target,
         trace=letter.trace,
         encoding=letter.encoding,

@@ -1,5 +1,9 @@
 """The effects that anti-entropy returns to its driver, and the queue that collects them.
 
+*Anti-entropy* keeps the nodes' copies of each *shard* (a part of the weak store's keys) equal. A node pushes its
+changes as a *delta*, which the receiver *joins* (merges) into its copy. To find what was lost, nodes exchange
+*digests*. A digest has a copy's hash and its *context*: the ids (dots) of all writes that the copy has seen.
+
 The state machine does no I/O. It returns *effects*, such as "send this message", which its caller, the *driver*,
 carries out. A *ticket* is the number that matches answers to a quorum request. An *epoch* numbers the placement of
 shards on nodes. A *patch* sends a value as edits of an earlier value (``deltas.py``).
@@ -51,7 +55,7 @@ class KeysChanged(NamedTuple):
 
     shard: int
     keys: tuple[str, ...]
-    # The local clock must advance past this stamp, which is the highest among these writes.
+    # The time of the latest of these writes, by the hybrid logical clock. The local clock must advance past it.
     stamp: int
 
 
@@ -61,7 +65,7 @@ class Synchronised(NamedTuple):
     shard: int
     node: str
     epoch: int
-    is_projected: bool = False  # Only the part in this node's scope has been merged.
+    is_projected: bool = False  # The digest described only the part of the shard that this node needs.
 
 
 class Dropped(NamedTuple):
@@ -136,6 +140,8 @@ class EffectQueue:
         self.pending.append(SendShardMessage(node, message, is_urgent))
 
     def send_digests(self, node: str, digests: Iterable[ShardDigest], *, is_answer: bool) -> None:
+        # Limit the size of each context, and ``pack`` the digests into messages. ``reply`` also reaches a node that is
+        # not connected yet.
         shortened = (replace(digest, context=digest.context.shortened(MAX_SPANS)) for digest in digests)
         for piece in pack(shortened, self._settings.piece_bytes):
             self.reply(node, Digest(self._placement.epoch, piece, is_answer))
@@ -159,12 +165,14 @@ class EffectQueue:
 
         # If the shard remembers replaced values, send patches of those to the nodes that understand them.
         if may_patch and copy.shard.replaced:
+            # ``takes_deltas`` is true if the node's version of zmesh is recent enough for patches.
             patch_nodes = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
             pieces = []
             if patch_nodes:
                 patched = tuple([with_patches(copy.shard, change) for change in delta])
                 if patched != delta:
                     pieces = list(cut(patched, self._settings.piece_bytes))
+            # ``pieces`` is empty if nothing could be patched. With tickets, the patches must fit into one piece.
             if len(pieces) == 1 or (pieces and not tickets):
                 self._send_pieces(PatchedPush, copy, pieces, patch_nodes, tickets)
                 nodes = [node for node in nodes if node not in patch_nodes]
@@ -196,13 +204,18 @@ class EffectQueue:
 
     def report_synchronised(self, copy: ShardCopy) -> None:
         """Report each node whose writes are now all committed here."""
+        # ``unmerged`` has the nodes that may have data that is not committed here.
         for node in list(copy.unmerged):
+            # ``peer`` describes that node's copy, as of its last digest.
             peer = copy.peers[node]
+            # A digest of only the needed part proves nothing if this node has come to need more, and is catching up.
             is_outdated = peer.is_projected and copy.catches_up_with(node)
+            # ``may_differ`` means that one copy may have missed a removal, which the contexts would not show.
             if peer.may_differ or is_outdated or not copy.shard.committed_context.includes(peer.context):
                 continue
             del copy.unmerged[node]
             if copy.synchronised.get(node) != peer.epoch:
                 copy.synchronised[node] = peer.epoch
+                # A copy that is not stored on disk can now take over a writer's id that an earlier copy has left.
                 copy.adopt_replica_id()
                 self.pending.append(Synchronised(copy.number, node, peer.epoch, peer.is_projected))

@@ -38,21 +38,29 @@ SUCCESSORS: Final = {
 
 
 class Lifecycle:
-    """Tracks the state and the asyncio tasks of one attempt to run a job."""
+    """Tracks the state and the asyncio tasks of one attempt to run a job.
+
+    The job's function runs in the *main task*, between ``start`` and ``end``. Three things interrupt it, each by
+    cancelling that task: the job's cancellation (``request_cancel``, later ``deliver_cancel``), ``stop`` and ``block``.
+    Only in the first case may the function still run steps.
+    """
 
     def __init__(self, tasks: Tasks) -> None:
         self.state = AttemptState.RUNNING
         self.is_over = False
         self.blocked_reason = ""
         self.loop = asyncio.get_running_loop()
-        # This bypasses ``LoopHooks``, which would search the stack only to find that zmesh has asked for the future.
+        # While jobs run, ``LoopHooks`` wraps ``loop.create_future``, and searches the stack for the code that called
+        # it. zmesh's own futures need no such search, so they use the unwrapped method of the loop's class.
         self.create_future = partial(type(self.loop).create_future, self.loop)
+        # Stalled jobs are detected by this time.
         self.progressed_at = self.loop.time()
         self.cancel_requested = asyncio.Event()
         self.cancel_delivered = asyncio.Event()
         self._tasks = tasks
         # ``_main`` runs the job's function. The tasks in ``_others`` run the job's steps and zmesh's background work.
         self._main: asyncio.Task[Any] | None = None
+        # The key, called the *owner*, is any object by which the entry can be removed again.
         self._others: dict[object, asyncio.Task[Any]] = {}
 
     def _move_to(self, state: AttemptState) -> None:
@@ -98,14 +106,16 @@ class Lifecycle:
         if self.state is AttemptState.CLEANING_UP:
             self._move_to(AttemptState.STOPPED)
             self.cancel_tasks()
+            # The main task is also in ``_others`` while it awaits a step. It then gets no grace period.
             if self._main is not None and self._main in self._others.values():
                 self._cancel_main()
             self.loop.call_later(grace_s, self._cancel_main)
+        # Any other attempt stops at once. After the branch above, this call does nothing.
         self.stop()
 
     def block(self, reason: str) -> None:
         if not self.is_over:
-            self.blocked_reason = encodable(reason)
+            self.blocked_reason = encodable(reason)  # This replaces the characters that UTF-8 cannot encode.
             self._move_to(AttemptState.BLOCKED)
             self._cancel_main()
 
@@ -154,6 +164,7 @@ class Lifecycle:
         return task
 
     async def _run(self, owner: object, work: Callable[[], Awaitable[None]]) -> None:
+        # ``JOB_TASK`` marks a task as part of the job's own code. This task may have inherited it from its creator.
         JOB_TASK.set(None)
         try:
             await work()
