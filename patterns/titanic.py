@@ -194,6 +194,8 @@ def _read_answer(kind: JobKind, parts: list[list[bytes]]) -> list[bytes] | None:
 
 
 class _TitanicServer(Handle[DiskJob]):
+    """The constructor that the blocking and the asyncio server share."""
+
     def __init__(
         self,
         endpoint: str,
@@ -264,6 +266,7 @@ class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
         self._store.close()
 
     def _drive(self, machine: PatternMachine[DiskJob], configs: SocketConfigs, context: Context | None) -> None:
+        """Load the stored requests, and then create the driver that runs the machine. The constructor calls this."""
         self._store = self._open_store()
         try:
             self._machine.restore(self._store.unanswered())
@@ -419,12 +422,14 @@ class TitanicMachine(PatternMachine[DiskJob]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
         part = self._parts[socket]
+        # ``refused`` counts invalid messages. The driver sees only this machine, so add those of the inner one.
         refused = part.refused
         effects = part.receive(now, socket, frames)
         self.refused += part.refused - refused
         return self._translate(now, socket, effects)
 
     def progress(self, now: float, progress: Progress) -> None:
+        # Each inner machine knows its only socket by the name ``SERVER``.
         self._parts[progress.socket].progress(now, progress._replace(socket=SERVER))
 
     def handle_timeout(self, now: float) -> Effects:
@@ -457,6 +462,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         if job.socket in self._callers:
             return self._finish_callers_job(now, job, status, frames)
         if status == OK and job.kind is JobKind.SAVE_REQUEST:
+            # A request's first frame names its service.
             self._add(job.request_id, job.frames[0])
         elif status == OK and job.kind is JobKind.DELETE and job.request_id in self._states:
             self._change_state(job.request_id, StoredRequestEvent.CLOSE)
@@ -507,6 +513,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
                     effects.append(DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name)))
                 else:
                     caller.is_checking = True
+                    # The broker itself answers ``mmi.service``, with whether the named service has workers.
                     question = caller.client.ask(now, b"mmi.service", [caller.service])
                     effects += self._translate(now, name, question)
         return effects
@@ -713,6 +720,7 @@ class TitanicStore:
 
     def _delete_old(self, job: DiskJob) -> tuple[bytes, Frames]:
         """Delete the expired requests, and return the ids of those that had no answer."""
+        # If the wall clock was set forwards, the skipped time does not count towards a request's age.
         cutoff = time.time() - self._keep_s - self._clock_steps.skipped_ms(1000 * self._keep_s) / 1000
         rows = self._file.execute("SELECT request_id FROM requests WHERE came_at < ? AND answer IS NULL", (cutoff,))
         unanswered = tuple(request_id for (request_id,) in rows)

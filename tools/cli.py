@@ -115,7 +115,12 @@ def _outdated(node_error: str) -> UsageError:
 
 
 def _run(command: Command, settings: ClientSettings, console: Console, arguments: dict[str, Any]) -> int:
-    """Run a command from this machine's files if possible, or else as a client. Returns the exit code."""
+    """Run a command from this machine's files if possible, or else as a client. Returns the exit code.
+
+    ``Command`` has up to four implementations. ``on_disk`` returns None if it needs the mesh. ``run`` uses the mesh,
+    and ``in_node`` replaces it in commands that a node's prompt does not offer. ``alone`` is the fallback if no node
+    answers.
+    """
     reports = command.on_disk(settings, **arguments) if command.on_disk is not None else None
     run = command.run or command.in_node
     if reports is not None or run is None:
@@ -126,6 +131,7 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
             silence or "no node of this mesh is running on this machine, or it has not joined yet: start 'zmesh-node'"
         )
     _read_inputs(command, arguments)
+    # With --lossless, the user wants publishers to wait for this command.
     only_watches = command.is_endless and not arguments.get("lossless")
     try:
         with logging_to(console, settings.log_level), stop_on_signals() as stop:
@@ -164,6 +170,7 @@ def _show_all(command: Command, console: Console, reports: Iterable[Report]) -> 
 
 
 def _show(console: Console, report: Report) -> None:
+    """Print a report. If it says that the command has found nothing, fail with its first line as the error."""
     if console.as_json or not report.is_failure:
         console.report(report)
     if report.is_failure:
@@ -238,6 +245,7 @@ async def _run_as_client(
         return True
 
     stop.attach()
+    # If a signal arrives first, ``unless_set`` cancels the command and returns None.
     return await stop.unless_set(act()) or False
 
 
@@ -269,6 +277,7 @@ def _join_error(config: NetworkConfig, timeout_s: float, refusals: Sequence[Inci
     for refusal in refusals:
         if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
             return NoNodeAnswered(refusal.reason)
+        # ``REFUSED_CERTIFICATE`` means that this client has refused a peer, so it is only added as a hint below.
         if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
             return Refused(refusal.reason)
 

@@ -41,6 +41,7 @@ async def authority_list(context: CommandContext) -> Reports:
         what = "root CA" if holder.is_founding else "delegated CA"
         return [holder.node_id, what, "" if holder.is_there else "offline"]
 
+    # List each machine once: ``desk``, but not its additional nodes, such as ``desk/2``.
     found = [holder for holder in context.network.authority() if "/" not in holder.node_id]
     if not found:
         absence = "no CA machine is reachable: start a node on the machine that created the mesh"
@@ -58,6 +59,8 @@ async def authority_list(context: CommandContext) -> Reports:
 async def authority_give(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
     outcome = await context.network.give_authority(node, timeout_s=context.timeout_s)
+    # ``signed_again`` adds a line if the root CA has signed the policy again. ``outcome.reach`` says which nodes have
+    # confirmed the change.
     lines = [f"{node} is now a delegated CA, for five years", *signed_again(outcome, node)]
     given = Report("authority_given", lines, {"node_id": node})
     for report in decision_reports(given, outcome.reach):

@@ -1,6 +1,7 @@
 """What a caller knows of a function, and the options of its calls.
 
-Attached clients import this module, so it must stay free of asyncio and of the node's components.
+Clients that use a node in another process import this module, so it must stay free of asyncio and of the node's
+components.
 """
 
 from __future__ import annotations
@@ -211,10 +212,10 @@ def _read_json(info: FunctionInfo, reply: bytes) -> Any:
 def _signature_of(function: Any, name: str | None) -> Signature:
     """Return a cached signature. Inspecting a function is slow, and many programs create a remote for each call."""
     is_method = inspect.ismethod(function)
-    key = function.__func__ if is_method else function
-    if not inspect.isfunction(key):
+    plain_function = function.__func__ if is_method else function
+    if not inspect.isfunction(plain_function):
         return Signature(function, name)
-    known = _SIGNATURES.setdefault(key, {})
+    known = _SIGNATURES.setdefault(plain_function, {})
     if (is_method, name) not in known:
         # A caller has no instance, so it may take a method from its class. Binding it hides ``self``.
         bound = MethodType(function, object()) if is_unbound(function) else function

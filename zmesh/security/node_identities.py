@@ -72,6 +72,7 @@ from zmesh.security.rulings_file import Rulings
 CLIENT_LIFE_MS = 2 * DAY_MS
 # This is the size of a certificate's random serial number. It is large enough to make collisions unlikely.
 SERIAL_BYTES = 7
+# ``NodeStore.guard`` locks this file, to lock the directory of all nodes.
 GUARD = ".lock"
 # Wait at most this long for the ``GUARD`` lock file. A process holds it for only milliseconds, unless it is suspended.
 GUARD_TIMEOUT_S = 10.0
@@ -79,6 +80,7 @@ GUARD_TIMEOUT_S = 10.0
 # one plus this step. The step is large because each run numbers its sessions upward from its incarnation. A small step
 # could make the new run reuse session numbers of the previous run.
 CLOCK_SET_BACK_MS = 1_000_000
+# A stored incarnation with this many digits or more counts as corrupt.
 MAX_INCARNATION_DIGITS = 19
 
 # These files are in each node's directory.
@@ -163,6 +165,7 @@ class IdentityLock:
             write_private(self._directory / ADDRESSES, "".join(f"{address}\n" for address in addresses).encode())
 
     def _load_quorum(self) -> bytes:
+        """Read which machines the node last saw while it had a quorum. Durable queue groups use this."""
         if self._directory is None:
             return b""
         return read_private(self._directory / QUORUM) or b""
@@ -260,6 +263,7 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
             signing_seed=self.keys.signing_seed,
             certificate=self.certificate,
             authority_public=mesh.authority_public,
+            # All nodes share the gate keys, for the port at which new nodes introduce themselves.
             gate_public=curve_public_of(mesh.gate_secret),
             gate_secret=mesh.gate_secret,
         )
@@ -551,6 +555,7 @@ class NodeIssuer:
             # so that its node can restart, and offer only ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])
             return
+        # This iterator yields ``desk``, ``desk-2`` and so on. The search inside the loop consumes the rest of it.
         names = numbered(self.machine)
         for first in names:
             yield first
@@ -614,6 +619,7 @@ class NodeIssuer:
         return node
 
     def _certificate(self, name: str, keys: NodeKeys, stored: StoredNode | None, now_ms: int) -> bytes:
+        """Return a chain for ``name``. This machine signs that of ``desk/2``, but only a CA signs that of ``desk``."""
         if "/" in name:
             issuer = self._certified(name.partition("/")[0], now_ms)
             return self._sign_as_machine(issuer, name, keys, now_ms, MAX_DELEGATED_LIFE_MS)
@@ -640,8 +646,8 @@ class NodeIssuer:
 
     def _sign_as_machine(self, issuer: StoredNode, name: str, keys: NodeKeys, now_ms: int, life_ms: int) -> bytes:
         """Certify a node or client with this machine's key. Returns the chain, including the machine's certificate."""
-        above = decode_chain(issuer.certificate)
-        link = above[0]
+        issuer_chain = decode_chain(issuer.certificate)
+        link = issuer_chain[0]  # A chain begins with its owner's certificate.
         # The new certificate must not start before its issuer's, even if this machine's clock is behind the CA's.
         not_before_ms = max(now_ms, link.certificate.not_before_ms)
         certificate = Certificate(
@@ -654,7 +660,7 @@ class NodeIssuer:
             not_before_ms=not_before_ms,
             not_after_ms=min(not_before_ms + life_ms, link.certificate.not_after_ms),
         )
-        return encode_chain([sign(certificate, issuer.keys.signing_seed), *above])
+        return encode_chain([sign(certificate, issuer.keys.signing_seed), *issuer_chain])
 
     def check_valid(self, node: StoredNode, now_ms: int) -> None:
         """Raise ``KeystoreError`` if the node's certificate is invalid. A revoked certificate is accepted."""

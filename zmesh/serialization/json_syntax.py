@@ -15,8 +15,10 @@ LEADING_COMMENTS: Final = re.compile(r"\s*+(?:(?://|#)[^\r\n]*+\s*+|/\*.*?\*/\s*
 
 # A gap is any run of whitespace and comments.
 _GAP: Final = LEADING_COMMENTS.pattern
+# JSON's own quote comes first. The others are mistakes: the single quote, and typographic quotes.
 _QUOTES: Final = "\"'\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
 # This matches "{" and the first key. Group 1 is a key in any kind of quotes, and group 2 is an unquoted key.
+# For example, it matches the starts of {"name": 1}, {\"name\": 1}, {name: 1} and {name=1}.
 _KEY: Final = rf"\{{{_GAP}(?:\\?[{_QUOTES}]++([^{_QUOTES}\\:]*)|([^\W\d][\w-]*+)[{_QUOTES}]?\s*[:=])"
 # A Markdown fence, or the quotes that cmd.exe does not remove, can precede an object.
 _OBJECT: Final = re.compile(rf"{_GAP}(?:```\w*+\s*|['\"])?{_KEY}", re.DOTALL)
@@ -33,6 +35,7 @@ _OTHER_TEXT: Final = re.compile(
     )""",
     re.VERBOSE,
 )
+# msgspec reports syntax errors with these two messages.
 _MALFORMED: Final = re.compile(r"JSON is malformed: (.*) \(byte (\d+)\)")
 _TRUNCATED: Final = "Input data was truncated"
 
@@ -77,6 +80,7 @@ def _cause(data: bytes, offset: int, problem: str) -> tuple[int, str]:
     if problem.startswith("invalid") and "escape" in problem:
         return data.rfind(b"\\", 0, offset), r"invalid escape; write a backslash as \\"
     if problem == "trailing characters":
+        # msgspec reports the position after the first extra character.
         offset -= 1
     rest = data[offset : offset + 4].decode(errors="ignore")
     if rest.startswith(("//", "/*", "#")):

@@ -1,5 +1,8 @@
 """``python -m zmesh.testing``: run one seed or many, shrink what fails, prove that replay is exact."""
 
+# A *subject* is the system under test. A seed determines a *scenario*: a simulated network and its faults. A *trial* is
+# one run of a scenario. To *shrink* a failed scenario is to search for a smaller one that fails in the same way.
+
 from __future__ import annotations
 
 import argparse
@@ -181,7 +184,7 @@ def _print_outcome(outcome: Outcome, arguments: argparse.Namespace) -> None:
 def _soak(arguments: argparse.Namespace) -> int:
     reports = []
     for subject in arguments.subjects:
-        resolve(subject)
+        resolve(subject)  # Reject an unknown subject before starting any process.
         with _ProgressBar(subject, arguments.seeds) as bar:
             report = soak(subject, _seeds(arguments), arguments.jobs, bar.ended)
         reports.append(report)
@@ -206,7 +209,7 @@ def _report_interruption(reports: Sequence[SoakReport], arguments: argparse.Name
 def _replay(arguments: argparse.Namespace) -> int:
     is_exact = True
     for subject in arguments.subjects:
-        resolve(subject)
+        resolve(subject)  # Reject an unknown subject before starting any process.
         with _ProgressBar(subject, arguments.replays) as bar:
             differences = replay(subject, _seeds(arguments), arguments.replays, arguments.jobs, bar.step)
         for difference in differences[:10]:

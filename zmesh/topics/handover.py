@@ -46,7 +46,7 @@ IDLE_S: Final = 0.25
 # A backlog of durable events delays a reload by at most this long.
 MAX_DURABLE_S: Final = 20.0
 POLL_S: Final = 0.02
-# A temporary subscriber unsubscribes when its events need this much memory, because its successor may never start.
+# A ``TemporarySubscriber`` unsubscribes when its events need this much memory, as its successor may never start.
 MAX_KEPT_BYTES: Final = 64 * 1024 * 1024
 EVENT_OVERHEAD_BYTES: Final = 512
 # The copies of a durable event are stored one after the other, so their timestamps can differ by up to this much.
@@ -92,6 +92,7 @@ class WaitingEvent(Struct, array_like=True):
     @classmethod
     def of(cls, message: ReceivedMessage) -> WaitingEvent:
         headers = message.trace_headers
+        # The names of the payload's classes travel among the trace headers.
         if message.classes:
             headers[CLASSES_HEADER] = message.classes
         return cls(
@@ -148,7 +149,11 @@ def _fingerprint(message: ReceivedMessage) -> Fingerprint:
 
 
 class Handover:
-    """One subscriber's part in handovers, as the predecessor or as the successor."""
+    """One subscriber's part in handovers, as the predecessor or as the successor.
+
+    The supervisor's steps arrive at ``perform``. The subscriber itself calls ``is_repeat``, ``set_aside`` and
+    ``record_handled`` for its events. ``subscription.queue`` names its queue group, and is None if it has none.
+    """
 
     def __init__(self, subscription: SubscribeOptions) -> None:
         self.subscription = subscription
@@ -166,7 +171,10 @@ class Handover:
         self._pause_timer: asyncio.TimerHandle | None = None
 
     async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
-        """Subscribe the agent, unless it has to wait for its predecessor."""
+        """Subscribe the agent, unless it has to wait for its predecessor.
+
+        Call this before any step. ``function`` is the qualified name of the subscriber's decorated function.
+        """
         self._node = node
         self._agent = agent
         self._function = function
@@ -193,6 +201,7 @@ class Handover:
         return True
 
     def record_handled(self, message: ReceivedMessage) -> None:
+        """Remember a durable event that was handled during a handover, so that the successor skips its own copy."""
         if self.handled_since_pause is not None and message.is_durable:
             self.handled_since_pause.append(_fingerprint(message))
 
@@ -216,7 +225,8 @@ class Handover:
     async def perform(self, step: HandoverStep, remainder: Remainder, timeout_s: float) -> Remainder:
         """Carry out one step.
 
-        ``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes.
+        ``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes. For a
+        subscriber that follows state, ``PAUSE`` does that instead. All other steps return an empty remainder.
         """
         if self._mailbox.closed:  # The user's code has closed the agent.
             return Remainder()
@@ -243,7 +253,11 @@ class Handover:
         self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
 
     def resume(self, events: list[WaitingEvent]) -> None:
-        """Handle these events, and then those that wait in the mailbox."""
+        """Handle these events, and then those that wait in the mailbox.
+
+        If a subscriber that follows state is paused and still subscribed, the events that it has set aside take the
+        place of ``events``.
+        """
         if self.set_aside_events is not None and self._is_subscribed:
             # This subscriber has paused, but no successor has taken over. It handles the events that it has set aside.
             events = list(self.set_aside_events.values())
@@ -284,6 +298,7 @@ class Handover:
             await asyncio.sleep(POLL_S)
         if self.subscription.newest:  # A publisher sends its newest event only when the subscriber has become idle.
             await asyncio.sleep(IDLE_S)
+        # Resume after a while, in case no successor takes over.
         self._pause_timer = runtime.loop.call_later(MAX_PAUSE_S, self.resume, [])
         return Remainder(list(kept.values()))
 
@@ -322,6 +337,7 @@ class Handover:
             self.resume(events)
             raise
         if self.handled_since_pause is None:
+            # A member of a queue group collects no fingerprints, because its successor gets no copies of its events.
             return Remainder(events)
         return Remainder(events, [*self.handled_since_pause, *map(_fingerprint, waiting)])
 
@@ -365,7 +381,8 @@ class TemporarySubscriber(Handover):
         self._buffered_bytes = 0
 
     async def _subscribe(self) -> None:
-        if not self.subscription.durable:  # Its events wait in journals, from where they arrive in order.
+        # A durable subscription needs no stand-in, because its events wait in journals until the new process starts.
+        if not self.subscription.durable:
             with suppress(NetworkError):  # The worker's own subscription then fails too, and reports why.
                 await super()._subscribe()
 

@@ -1,6 +1,9 @@
 """The interfaces by which the components reach other nodes, and the addresses of peers.
 
 Real sockets implement them in ``connections.py``, and the simulator in ``zmesh.testing``.
+
+The module also has the state that the data plane shares with the control thread, and the interface for signing
+broadcasts.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class NetworkPath(Struct, frozen=True):
     proxy: Proxy | None = None
     # This number grows with each change of this node's network.
     epoch: int = 0
-    # This node cannot be dialled, so a router may forget its connections while they are idle.
+    # This node cannot be dialled, so a NAT router may forget its connections while they are idle.
     is_hidden: bool = False
 
 
@@ -185,7 +188,7 @@ class Transports(Protocol):
         """The wall clock, in ns since the epoch."""
 
     def connection_to(self, fingerprint: str) -> str:
-        """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
+        """How the node with this key fingerprint is connected: "unix", "tls", "tcp", or "" if it is not."""
 
     def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> Transport:
         """Create the transport to one peer. It is not open yet."""
@@ -236,11 +239,11 @@ class SharedPlaneState:
         self.expelled: dict[str, None] = {}
 
     def take_names(self) -> list[str]:
-        """Return the names and forget them. Called by the control thread."""
+        """Return and forget the names of the nodes that have sent a frame. Called by the control thread."""
         return _drained(self.names)
 
     def take_keys(self) -> list[bytes]:
-        """Return the keys and forget them. Called by the control thread."""
+        """Return and forget the keys of the nodes that have published. Called by the control thread."""
         return _drained(self.keys)
 
 

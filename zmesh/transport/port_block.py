@@ -79,6 +79,7 @@ def bind_port_block(
         sockets = _create(context, identity, host, base, data_options or {}, publish_options or {})
         taken = _try_bind(sockets, host)
         if taken is None:
+            # Register the ports, so that a forked child can let go of the listeners that it inherits.
             listening_ports.setdefault(context, set()).update(range(base, base + PORTS_PER_NODE))
             return sockets
         sockets.close()
@@ -111,6 +112,7 @@ def _create(
     publish_options: _Options,
 ) -> BoundSockets:
     """Create the four sockets and their monitors, without binding them."""
+    # The introduction socket uses the gate key, which all nodes of the mesh share. The others use this node's own key.
     settings: list[tuple[int, bytes, _Options]] = [
         (zmq.ROUTER, identity.gate_secret, {zmq.MAXMSGSIZE: MAX_INTRODUCTION_BYTES + CURVE_BYTES}),
         (zmq.ROUTER, identity.curve_secret, {zmq.MAXMSGSIZE: MAX_MEMBERSHIP_BYTES + CURVE_BYTES}),
@@ -138,6 +140,7 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
     """
     in_order = (sockets.introduction, sockets.control, sockets.data, sockets.publish)
     for port, bound in enumerate(in_order, sockets.base_port):
+        # On some systems, ``bind`` succeeds although another program listens on this port at an overlapping address.
         if has_hidden_conflict(host, port):
             return port
         try:

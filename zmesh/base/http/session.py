@@ -21,6 +21,7 @@ from zmesh.errors import ConfigurationError, Refused
 
 logger = logging.getLogger("zmesh.discovery")
 
+# The users of a session check its responses with these two constants.
 OK: Final = 200
 # An error message quotes at most this many bytes of an unexpected response.
 MAX_SHOWN: Final = 200
@@ -73,6 +74,7 @@ class HttpSession:
                 "with ?cacert=FILE in the address or with SSL_CERT_FILE, and use a host name that is in its certificate"
             )
         cause = ssl_error_behind(error)
+        # A server that rejects this client sends a TLS alert, with a name such as TLSV1_ALERT_UNKNOWN_CA.
         alert = getattr(cause, "reason", None) or ""
         if "CERTIFICATE" not in alert and "UNKNOWN_CA" not in alert:
             return None
@@ -173,6 +175,6 @@ class _NameResolver(aiohttp.ThreadedResolver):
         except RuntimeError:
             found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
         return [
-            ResolveResult(hostname=host, host=address[0], port=port, family=kind, proto=proto, flags=0)
-            for kind, _, proto, _, address in found
+            ResolveResult(hostname=host, host=address[0], port=port, family=found_family, proto=proto, flags=0)
+            for found_family, _, proto, _, address in found
         ]

@@ -130,6 +130,7 @@ async def result_of(
     rights: ClientRights, agent: Agent, info: FunctionInfo, arguments: msgspec.Raw, call: ToolRequest, timeout_s: float
 ) -> object:
     """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
+    # The function's progress reports and those about a stream's items are numbered in one sequence.
     steps = itertools.count(1)
     to = capability_destination(rights.network, info.name)
     loop = asyncio.get_running_loop()
@@ -142,7 +143,7 @@ async def result_of(
         with suggesting_names(rights, to, timeout_s):
             async with contextlib.aclosing(values):
                 async for value in values:
-                    size += len(value) + 1
+                    size += len(value) + 1  # A comma separates the items.
                     if info.stream and size > MAX_COLLECTED_BYTES:
                         raise UsageError(
                             f"the stream was truncated at {MAX_COLLECTED_BYTES:,} bytes: request less data"
@@ -171,6 +172,7 @@ def explain_failure(info: FunctionInfo, error: NetworkError, items: Sequence[msg
         schema = msgspec.json.encode(info.arguments).decode()
         return f"{text}\nThe function was not run. Call it again with arguments that match {schema:.{MAX_SHOWN_CHARS}}"
     if items:
+        # Each item takes at least one character, so further items could not be shown anyway.
         shown = msgspec.json.encode(items[:MAX_SHOWN_CHARS]).decode()
         return f"{text}\nItems received before the error: {len(items)}. They begin with {shown:.{MAX_SHOWN_CHARS}}"
     return text

@@ -2,7 +2,7 @@
 
 Arguments are passed on unchanged, because the function validates them itself. A client must not learn the names of
 functions that it may not call, so lists and the suggestions in errors are filtered here. ``zmesh mcp`` imports this
-module before the library is loaded.
+module at startup, so the node's own modules are imported only when they are needed.
 
 ``ask`` is the policy's name for the right to call a function.
 """
@@ -121,10 +121,10 @@ def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
         return _served_by(network.registry.agent(to))
     try:
         # Use ``capable``, because ``agents`` would scan all agents for each request.
-        first, _, _ = network.registry.capable(to.name)[0]
+        agent_id, _, _ = network.registry.capable(to.name)[0]
     except UnknownAgent:
         return None
-    return to.name if _served_by(network.registry.agent(first)) == to.name else None
+    return to.name if _served_by(network.registry.agent(agent_id)) == to.name else None
 
 
 def capability_destination(network: AgentNetwork, name: str, choice: Choice | None = None, key: str = "") -> Capability:
@@ -167,6 +167,7 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
 def may_node_ask(network: AgentNetwork, name: str) -> bool:
     """Whether the policy lets the gateway's node call a function. It may always call those that it serves itself."""
     acts = zmesh.security.Act
+    # With None for the roles, the policy checks the node itself. The right to send to everyone includes calls.
     is_allowed = network.allows_roles(None, acts.ASK, name) or network.allows_roles(None, acts.SEND, "everyone")
     return is_allowed or any(agent.node_id == network.node_id for agent in network.registry.agents(name))
 
@@ -178,7 +179,7 @@ def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
 
 
 def denial_of(network: AgentNetwork, name: str) -> UnknownFunction | None:
-    """The error for a function that has no worker, if that is because the policy has paused one."""
+    """The error for a function that has no worker, if that is because the policy forbids a worker to serve it."""
     from zmesh.node.network import functions_of  # ``zmesh mcp`` starts before the node is imported.
 
     return functions_of(network).catalog.denied(name)
@@ -217,6 +218,7 @@ def describe_timeout(what: str, error: RequestTimeout, timeout_s: float | None) 
     if error.waited_s is None or error.agent_id is None:
         return f"{what}: {error}"
     limit_s = timeout_s or error.waited_s
+    # Round to milliseconds, unless that would show 0.
     return f"{what} timed out after {round(limit_s, 3) or limit_s:g} s"
 
 

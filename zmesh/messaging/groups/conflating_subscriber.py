@@ -9,6 +9,9 @@ waits for a busy agent. This node then sends a *refresh request*, which asks the
 
 ``ConflatingSubscribers`` receives the rounds for the whole node. Each agent has a ``ConflatingSubscriber``, which fills
 the agent's mailbox.
+
+In this file, a *topic* is the id of a subscription on the wire: a type byte, the group's name or pattern, and a NUL.
+Rounds and requests travel over the link between the two nodes, through the ``UnicastChannel``.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ from zmesh.security.policy.rules import Act
 STALE_S: Final = 0.03
 # Before delivering a stale message, this node asks the publisher for a newer one, and waits this long for the reply.
 REFRESH_TIMEOUT_S: Final = 0.25
-# The estimated round-trip time to a publisher shrinks by this factor with each batch that brings no new measurement.
+# The estimated round-trip time to a publisher shrinks by this factor with each round that brings no new measurement.
 # Otherwise, one slow reply would inflate the estimate forever.
 RTT_DECAY: Final = 0.8
 # A ``newest=True`` message is held back while its agent is busy. To prevent starvation, at most this many other
@@ -101,7 +104,7 @@ class ConflatedFeed:
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
-        # After each batch, the publisher waits for this node to request the next.
+        # After each round, the publisher waits for this node to request the next.
         self.needs_request = False
         # While a refresh request is unanswered, this lists the subjects for which it asks for newer messages.
         self.refreshing: list[Subject] = []
@@ -109,8 +112,8 @@ class ConflatedFeed:
         # A message counts as fresh for at least the estimated round-trip time to the publisher, because asking for a
         # newer one would take longer than the message has waited.
         self.rtt_s = 0.0
-        # A batch's arrival time (local clock) usually differs from its send time (publisher's clock) by this much. If a
-        # batch takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
+        # A round's arrival time (local clock) usually differs from its send time (publisher's clock) by this much. If a
+        # round takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
         self.delay_ms = 0
 
 
@@ -121,7 +124,8 @@ class PendingLatest:
 
     def __init__(self) -> None:
         self.waiting = LatestMessages()
-        # This records when each waiting message was last known to be the publisher's newest.
+        # This records when each waiting message was last known to be the publisher's newest. It has the same subjects
+        # as ``waiting``, so it is empty if no message waits.
         self.fresh_at: dict[Subject, float] = {}
 
 
@@ -145,7 +149,7 @@ class InFlightCredit:
 class ConflatingSubscriber:
     """Delivers messages to one agent that has subscribed with ``newest=True``.
 
-    Publishers send their latest messages in batches. To keep the messages fresh, this class requests a batch only when
+    Publishers send their latest messages in rounds. To keep the messages fresh, this class requests a round only when
     the agent is ready. The agent gets one message per priority at a time.
 
     A message can still become stale here, for example while the agent is busy. Before delivering a stale message, this
@@ -188,7 +192,7 @@ class ConflatingSubscriber:
         """Queue messages for the agent. Each replaces any older message with the same group, sender and key.
 
         The age of the messages is measured from the time ``fresh_at``. Once the agent is ready for more, this
-        subscriber requests the publisher's next batch, even if ``messages`` was empty.
+        subscriber requests the publisher's next round, even if ``messages`` was empty.
         """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
@@ -216,6 +220,7 @@ class ConflatingSubscriber:
         self.wake()
 
     def _may_publish(self, feed: ConflatedFeed, message: LatestMessage) -> bool | None:
+        """Whether the policy allows the message's sender to publish it. None if the sender is not in the registry."""
         is_own = feed.node_id == self._runtime.node_id
         return is_own or self._runtime.access.may_publish(feed.node_id, message.group, message.from_agent)
 
@@ -261,15 +266,17 @@ class ConflatingSubscriber:
     def _deliver_next(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
         """Deliver the next queued message, if possible. Returns whether a message was taken from the queue.
 
-        If no message from a publisher is left in the queue, this method also requests that publisher's next batch.
+        If no message from a publisher is left in the queue, this method also requests that publisher's next round.
         """
         is_ready = not self._awaits_refresh and self._is_ready()
+        # First, ask for more where nothing is left. High priorities do not wait for the agent to be ready.
         empty_feeds = [feed for feed, pending in by_feed.items() if not pending.fresh_at]
         for feed in empty_feeds:
             if is_ready or feed.priority >= HIGH:
                 del by_feed[feed]
                 self._request_round(feed)
 
+        # Then deliver one message. A small, urgent one waits neither for the agent nor for a refresh.
         for feed, pending in by_feed.items():
             if not pending.fresh_at:
                 continue
@@ -290,6 +297,7 @@ class ConflatingSubscriber:
         """Return whether a ``newest=True`` message can be put into the agent's mailbox now.
 
         The message must wait until the agent is free, or until ``MAX_PASSED_OVER`` other messages have gone first.
+        If it must wait, this also asks the mailbox to wake this subscriber later.
         """
         if not self._mailbox.is_occupied:
             self._passed_over = 0
@@ -303,8 +311,8 @@ class ConflatingSubscriber:
         self.wake()
 
     def _request_round(self, feed: ConflatedFeed) -> None:
-        # If this node has asked the publisher to replace stale messages, postpone the request for the next batch.
-        # Otherwise, that batch would become stale while the agent handles the replacements.
+        # If this node has asked the publisher to replace stale messages, postpone the request for the next round.
+        # Otherwise, that round would become stale while the agent handles the replacements.
         if feed.needs_request and not feed.refreshing:
             feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
@@ -368,6 +376,7 @@ class ConflatingSubscriber:
             runtime.tracing.follow(message.trace)
             messages = of_trace(messages, message.trace)
 
+        # The message counts in ``in_flight`` with this size, until the agent has handled it.
         credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
         self._passed_over = 0
         self.served_at = runtime.clock()
@@ -379,6 +388,7 @@ class ConflatingSubscriber:
         batch = Batch(
             messages, 1, in_flight, None, credit_bytes, None, priority=feed.priority, trace=message.trace or NO_TRACE
         )
+        # The mailbox returns the number of unfinished messages: 0 if the handler has already returned, or else 1.
         held = self._mailbox.deliver(batch)
         in_flight.held_bytes += held * credit_bytes
 
@@ -409,7 +419,7 @@ class DueSubscribers:
 class ConflatingSubscribers:
     """Manages all agents of this node that have subscribed with ``newest=True``.
 
-    This class receives batches of messages from publishers, and estimates the age of each batch. It then passes the
+    This class receives rounds of messages from publishers, and estimates the age of each round. It then passes the
     messages to the ``ConflatingSubscriber`` of each subscribed agent.
     """
 
@@ -475,8 +485,8 @@ class ConflatingSubscribers:
     def _on_members_changed(self, topic: bytes) -> None:
         """Update a subscription after an agent has joined or left it.
 
-        A publisher sends its next batch only on request, and an agent may have left before making that request. This
-        method wakes the remaining subscribers, so that one of them requests the batch.
+        A publisher sends its next round only on request, and an agent may have left before making that request. This
+        method wakes the remaining subscribers, so that one of them requests the round.
         """
         subscribers = self.by_topic[topic]
         only_agent_id = next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
@@ -547,13 +557,14 @@ class ConflatingSubscribers:
         return feed
 
     def _receive(self, node_id: str, round_: ConflatedRound, body: bytes | None) -> None:
-        """Validate and accept a batch of messages that has arrived over a link. Raises ``ProtocolViolation``."""
+        """Validate and accept a round of messages that has arrived over a link. Raises ``ProtocolViolation``."""
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation(
                 "malformed_note", "a newest=True subscription received messages that it did not request"
             )
         if body is not None:
+            # The payload of the round's only message was sent separately, as the body.
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
         self._accept_round(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
 
@@ -570,6 +581,7 @@ class ConflatingSubscribers:
             )
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
             feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
+            # Skip the senders that are not in the registry yet. Their messages also arrive over the link.
             known = [
                 message
                 for message in round_.messages
@@ -579,8 +591,8 @@ class ConflatingSubscribers:
                 wanted = [message for message in known if self._is_wanted(subscriber, round_.topic, message)]
                 subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), self._runtime.clock())
 
-    def _accept_round(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
-        """Pass a publisher's batch to the subscribed agents, and update the latency estimates for that publisher."""
+    def _accept_round(self, node_id: str, round_: ConflatedRound, retry_until: float) -> None:
+        """Pass a publisher's round to the subscribed agents, and update the latency estimates for that publisher."""
         runtime = self._runtime
         topic = round_.topic
         now = self._runtime.clock()
@@ -588,16 +600,17 @@ class ConflatingSubscribers:
             # The last agent has just left the group.
             return
         may_publish = runtime.access.may_publish
-        if now < known_by and any(may_publish(node_id, m.group, m.from_agent) is None for m in round_.messages):
-            # The policy needs the sender's registry record, which has not arrived yet. Retry until ``known_by``.
-            runtime.loop.call_later(REFRESH_TIMEOUT_S, self._accept_round, node_id, round_, known_by)
+        if now < retry_until and any(may_publish(node_id, m.group, m.from_agent) is None for m in round_.messages):
+            # The policy needs the sender's registry record, which has not arrived yet. Retry until ``retry_until``.
+            runtime.loop.call_later(REFRESH_TIMEOUT_S, self._accept_round, node_id, round_, retry_until)
             return
 
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
+        # In the reply to a refresh request, ``covered`` says how many of the requested subjects the publisher has
+        # checked. In an ordinary round, it is 0.
         confirmed = feed.refreshing[: round_.covered]
-        # A nonzero ``covered`` marks the reply to this node's request for newer messages. The publisher replies
-        # immediately, so the time since that request is the round-trip time.
+        # The publisher answers a refresh request immediately, so the time since that request is the round-trip time.
         if round_.covered:
             feed.refreshing = []
             feed.delay_ms = delay_ms
@@ -607,7 +620,7 @@ class ConflatingSubscribers:
             feed.delay_ms = min(feed.delay_ms, delay_ms)
             feed.rtt_s *= RTT_DECAY
 
-        # A batch that has taken longer than usual is that much older.
+        # A round that has taken longer than usual is that much older.
         fresh_at = now - (delay_ms - feed.delay_ms) / 1000
         for subscriber in self.by_topic[topic]:
             wanted = [message for message in round_.messages if self._is_wanted(subscriber, topic, message)]

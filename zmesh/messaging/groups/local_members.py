@@ -5,6 +5,9 @@
 A *frame* holds messages that were published together. Within it, a *record group* is a run of messages from one agent.
 A frame's ``Origin`` names the publishing node and the group. A *sealed* message is encrypted end to end, and to *open*
 it means to decrypt it. On the wire, such a message has ``SEALED`` added to its message type.
+
+"Group" alone always means a named group that agents join. A publisher may *retain* its last messages for agents that
+join later. A variable ``record`` is one such message, and a *replay* delivers them to an agent that has just joined.
 """
 
 from __future__ import annotations
@@ -95,6 +98,9 @@ MAX_CACHED_TOPICS: Final = 20_000
 MAX_PATTERNS_PER_NODE: Final = 1_000
 
 
+# -- from frames to messages -------------------------------------------------------------------------------------------
+
+
 class PublishedMessages(Struct, gc=False):
     """Messages that were published together.
 
@@ -114,7 +120,8 @@ class PublishedMessages(Struct, gc=False):
     @property
     def is_durable(self) -> bool:
         """Whether this is a PUB/SUB copy of a durable message. Only subscribers with an older zmesh need the copy."""
-        # In a group, only sealed messages and these copies have options.
+        # No flag marks such a copy. But a frame to a group has options only if it is sealed or is such a copy, so an
+        # unsealed frame with options must be one. This does not hold for broadcasts.
         return self.options is not None and self.options.message_type < SEALED
 
 
@@ -246,7 +253,8 @@ class Newcomers:
 class LateJoiner(Protocol):
     """Delays new messages for an agent that has just joined, until the agent has received the retained messages."""
 
-    def take_live(self, batch: Batch, first: int) -> int: ...
+    def take_live(self, batch: Batch, first: int) -> int:
+        """Deliver or hold back new messages, numbered from ``first``. Returns how many are still unhandled."""
 
 
 NO_REPLAYS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
@@ -273,8 +281,10 @@ class LocalMembers:
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         # Every agent gets broadcasts, but only these pass them to a user's code.
         self._broadcast_listeners: dict[int, None] = {}
-        # This maps an agent to the last topic that it has published to as a member. It does not get its own messages.
+        # An agent does not get its own messages, so ``listeners`` must not count it for a topic that it publishes to.
+        # This maps each agent to the last topic on which ``deliver`` has skipped it as the sender.
         self._own_topics: dict[int, bytes] = {}
+        # This counts each agent's unhandled bytes, and decides when an agent is too slow for publishers to wait for.
         self.slow_consumers = SlowConsumers(runtime, mailboxes, self.count, self._notify_missed)
 
     @property
@@ -400,13 +410,14 @@ class LocalMembers:
     ) -> int:
         """Deliver a frame to every local agent that receives ``topic``.
 
-        Returns the number of bytes that the agents have yet to handle. ``source.release`` is called as the agents
-        handle those bytes.
+        Returns the number of bytes that the agents have yet to handle. ``source`` stands for the frame's sender in flow
+        control: as the agents handle those bytes, ``source.release`` gives the sender its credit back.
 
         ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
         agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
         ``busy_notices`` tells publishers that this node is making progress while handlers work through a long batch.
         """
+        # Without options, a frame is neither sealed nor durable. Without a policy, it need not be sealed either.
         if frame.options is not None or self._runtime.access.policy is not None:
             opened = self._unseal(origin, frame)
             if opened is None:
@@ -449,7 +460,8 @@ class LocalMembers:
                     self._own_topics[agent_id] = topic
                     continue
 
-                # An agent that has fallen too far behind gets no credit, and misses these messages.
+                # ``credit`` counts the agent's unhandled bytes from this source: ``hold`` adds to it below, and the
+                # mailbox subtracts. It is None if the agent has fallen too far behind, and so misses these messages.
                 urgent_bytes = credit_bytes * length if frame.priority >= HIGH else 0
                 credit = slow_consumers.credit_for(agent_id, source, topic, urgent_bytes)
                 if credit is None:
@@ -462,6 +474,7 @@ class LocalMembers:
                 messages = published_messages(record_group, first, frame.timestamp, origin, trace)
                 if length > 1 and busy_notices is not None:
                     messages = chain.from_iterable(busy_notices.chunks(messages, length))
+                # The two Nones are ``reply_to`` and ``deadline``.
                 batch = Batch(messages, length, credit_window, None, credit_bytes, None)
                 batch.trace = trace or NO_TRACE
                 if not is_plain:

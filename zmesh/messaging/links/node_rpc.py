@@ -63,7 +63,7 @@ class _PendingCall(NamedTuple):
     """A request that waits for its reply."""
 
     future: asyncio.Future[Any]
-    request_number: int
+    request_number: int  # The request has this record number on its link.
     on_part: Callable[[Any], bool] | None
 
 
@@ -79,6 +79,10 @@ class NodeRpc:
 
     Connections that were opened only for calls form a pool of ``MAX_QUERIED``. When the pool is full, a call to another
     node closes the least recently used connection, in both directions. Use ``query_each`` to call many nodes.
+
+    ``Link`` refers to these calls as *queries*. Their records are counted in ``link.query_records``, so that a link
+    knows whether it has carried anything else. A *released* link closes its connection once it is idle, unless it is
+    used again first.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry) -> None:
@@ -201,7 +205,7 @@ class NodeRpc:
     def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
         """Fail the pending calls to a node whose session was lost.
 
-        If ``below`` is set, a call fails only if its ``request_number`` is less than ``below``.
+        If ``below`` is set, the peer has lost only the records with lower numbers, so later calls keep waiting.
         """
         for (called, _, _), call in self.pending.items():
             if called != node_id or call.future.done() or call.on_part is not None:

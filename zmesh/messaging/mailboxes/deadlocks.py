@@ -45,6 +45,7 @@ class WaitGraph:
     """
 
     def __init__(self, node_id: str, mailboxes: Mailboxes) -> None:
+        # This says whom the agents of other nodes wait for. The node's groups set it when they are created.
         self.peers: PeerWaits | None = None
         self._node_id = node_id
         self._mailboxes = mailboxes
@@ -75,6 +76,7 @@ class WaitGraph:
     def awaited_by(self, agent_id: int) -> list[AgentLocation]:
         """Return the agents that a local agent waits for, or nothing if it may continue without them."""
         awaited = [call.receivers() for call in self._calls_that_block(agent_id)]
+        # A call without receivers will end by itself, and so unblock the agent.
         if not all(awaited):
             return []
         return list(dict.fromkeys(agent for agents in awaited for agent in agents))
@@ -93,6 +95,7 @@ class WaitGraph:
         while unvisited:
             awaited = self._edges_from(unvisited.pop())
             if not awaited:
+                # Keep going: visiting a remote agent also requests its node's report, which the next check needs.
                 are_all_blocked = False
             unvisited += [agent for agent in awaited if agent not in reached]
             reached |= dict.fromkeys(awaited)

@@ -48,6 +48,7 @@ class HandlerOutcomes:
 
     def discard_result(self, message: ReceivedMessage, result: object) -> None:
         """Drop what a handler has returned for a one-way message, and report it if it looks like an answer."""
+        # This raises ``TypeError`` if the result is code that has not run, such as a generator.
         check_no_answer(message, result)
         if message.message_type is not QUERY:
             return
@@ -64,6 +65,7 @@ class HandlerOutcomes:
 
     def was_cancelled(self, work: RunningHandler) -> bool:
         """Whether zmesh has cancelled the handler, because its request was given up or the node shuts down."""
+        # Only a handler that has suspended has a task, and can be cancelled.
         return work.task is not None and (work.is_given_up or self._starter.is_closing)
 
     def report_exception(
@@ -80,4 +82,5 @@ class HandlerOutcomes:
                 exc_info=error,
             )
             self._reporter.cancelled(batch, message, work)
+        # The traceback would otherwise keep the handler's local variables in memory.
         release_locals(error)

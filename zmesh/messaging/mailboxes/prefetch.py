@@ -25,8 +25,8 @@ PREFETCH_S: Final = 0.005  # After this long, the event loop takes the rest back
 class Prefetch:
     """Copies of the first messages of a backlog. The originals stay there, and keep their credit.
 
-    The thread of ``work`` takes messages from the left, and the event loop withdraws the rest from the right. Both
-    operations of a deque are atomic, so they need no lock.
+    ``work`` is the running handler. Its thread takes messages from the left, and the event loop withdraws the rest from
+    the right. Both operations of a deque are atomic, so they need no lock.
     """
 
     def __init__(self, work: RunningHandler, batches: Iterable[Batch], last_taken: int) -> None:
@@ -37,7 +37,7 @@ class Prefetch:
         for batch in batches:
             if len(self.messages) >= size:
                 break
-            # This makes ``batch.messages`` a list iterator, which can be copied without being consumed.
+            # Counting turns ``batch.messages`` into a list iterator, which can be copied without being consumed.
             batch.count_left()
             self.messages.extend(islice(copy(batch.messages), size - len(self.messages)))
         self._offered = len(self.messages)

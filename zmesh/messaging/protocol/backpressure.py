@@ -15,7 +15,10 @@ from msgspec import Struct
 
 from zmesh.errors import check
 
+# Priorities are the numbers of ``MessagePriority``, from 0 to 3.
 PRIORITIES: Final = 4
+NORMAL: Final = 1
+CRITICAL: Final = 3
 # Every eighth choice goes to a lower priority, as for durable batches.
 FAIRNESS_INTERVAL: Final = 8
 
@@ -61,7 +64,7 @@ class PriorityQueue(Generic[T]):
         self.length += 1
 
     def choose(self) -> int:
-        """The priority to serve now. Raises ``IndexError`` if the queue is empty."""
+        """The priority to serve now. The queue must not be empty."""
         if len(self._queues[self._sole_priority]) == self.length:
             # Usually, all items have the same priority.
             return self._sole_priority
@@ -153,7 +156,8 @@ class TicketQueue(PriorityQueue[W]):
     def choose_first(self) -> int:
         """The priority that begins a round, in which several senders are woken together.
 
-        A sender in a loop uses up the room of those that are woken after it, so only the first one is sure to send.
+        The items are senders that wait for room. The first one to wake may send in a loop, and use up all the room
+        before the others run. If the highest priority began every round, the others could starve.
         The lower priorities therefore take turns to begin every eighth round.
         """
         if len(self._queues[self._sole_priority]) == self.length:
@@ -192,7 +196,7 @@ class FullMailbox(Generic[Waiter]):
     """The sender's half of backpressure: messages from one node to an agent whose mailbox is full wait here."""
 
     def __init__(self) -> None:
-        self.level = -1  # Messages up to this priority must wait.
+        self.level = -1  # Messages up to this priority must wait. With -1, none do.
         self._allowance = 0  # The receiver still allows this many messages.
         self._waiting: PriorityQueue[Waiter] = PriorityQueue()
 
@@ -246,9 +250,6 @@ class FullMailbox(Generic[Waiter]):
         urgent = (priority for priority in range(CRITICAL, self.level, -1) if self._waiting.first(priority) is not None)
         return next(urgent, None)
 
-
-NORMAL: Final = 1
-CRITICAL: Final = 3
 
 S = TypeVar("S", bound=Hashable)
 
@@ -376,7 +377,7 @@ class MailboxBackpressure(Generic[S]):
         return self._urgent * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
 
     def allot_room(self) -> list[SenderAllowance[S]]:
-        """Divide the free room among the held senders. One that still has more than half of its part gets no update."""
+        """Divide the free room among the held senders. One that still has more than half of its share gets nothing."""
         room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._average_bytes)
         allotment = max(1, room // len(self.held))
         updates: list[SenderAllowance[S]] = []

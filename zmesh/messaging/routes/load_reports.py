@@ -46,10 +46,11 @@ class LoadReports:
         if current != self._reported:
             self._reported = current
             self._control.report_loads(current)
+        # Tell the timer when to call again. ``now`` means after ``LOADS_INTERVAL_S``, and ``inf`` only when woken.
         return now if current else inf
 
     def report_of(self, node_id: str) -> Loads:
-        """Return the loads in a node's last heartbeat. Each nonempty report is a new object."""
+        """Return the loads in a node's last heartbeat. Each nonempty report is a new object, even if it is equal."""
         return self._control.loads_of(node_id)
 
     def load_of(self, agent_id: int, node_id: str) -> int:

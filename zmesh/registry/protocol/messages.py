@@ -5,6 +5,9 @@ that watch it, and may *accuse* it of having failed. The *view leaders* turn joi
 view. A node's ``incarnation`` grows with each restart. Its ``life`` grows when it returns after a removal, which voids
 the earlier accusations. An *effect* is an action that the protocol asks its driver to carry out.
 
+A *statement* is a signed ``Alive``, ``Left`` or ``Accusation``. Here, a *record* is a node's full description. An
+``Alive`` has only the record's hash, so records are fetched separately.
+
 Messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
 (docs/spec/06-membership.md). A new field goes last and has a default, so that messages of older nodes remain valid. The
 limits in the annotations are checked when a message is decoded (``zmesh/registry/protocol/codec.py``), not when it is
@@ -44,7 +47,8 @@ from zmesh.base.records import (
     Unsigned,
 )
 
-# The limit on ``Heartbeat.pause``. With eight neighbours, each heartbeat then still reaches two of them.
+# A node's observers may take turns to receive its heartbeats, and each skips at most this many in a row. With eight
+# observers, each heartbeat then still reaches two of them.
 MAX_PAUSE: Final = 3
 # With this value of ``Hello.size``, the sender asks to have its statement put into the view.
 WANTS_TO_JOIN: Final = 0
@@ -278,7 +282,7 @@ class ReportIncident(Struct, frozen=True, kw_only=True):
 
 
 class BumpIncarnation(Struct, frozen=True):
-    """Request a higher incarnation, because the mesh remembers that this node's name ended in ``above``.
+    """Request a higher incarnation, because the mesh has a departure of this node with the incarnation ``above``.
 
     ``above`` is not below the node's own incarnation. The driver chooses a higher one, stores it, and then calls
     ``restate`` with it.

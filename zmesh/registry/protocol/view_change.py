@@ -6,7 +6,12 @@ decides. Any node may be a leader of a view, by its position on a ring. It need 
 sent with its decision. Asking the other observers and the accused node serves as an indirect probe.
 
 A *view* is the list of members. A change is a signed *statement*: ``Alive`` (a node joins or changes), ``Left``, or an
-``Accusation`` by one of the *observers* that watch a member. ``view.py`` explains small and wide views.
+``Accusation`` by one of the *observers* that watch a member. In a *small* view (by default up to 32 members), all
+members observe each other, and one accuser can suffice. In a larger, *wide* view, each member has about eight
+observers, and a removal needs a *quorum* of them.
+
+A member is accused of being SILENT (it sends nothing), ENDED (it is silent, and its port refuses connections), or LOSSY
+(most of its heartbeats are lost). Lossy members are removed later than the others, and only from wide views.
 
 The leaders differ from view to view. In a wide view, ``Alive`` statements go to the *registrars* first: three leaders
 that stay the same until a member joins or goes. An accusation names the *incarnation* (the run of the process) and the
@@ -67,10 +72,11 @@ class NameConflict(Struct):
 
 
 FOREVER: Final = float("inf")
-# Nodes that are informed only as a precaution have this rank. They act if no leader does.
+# A leader's *rank* is its place in the order in which the leaders act, from 0. Nodes that are informed only as a
+# precaution have this rank. They act if no leader does.
 LAST_RANK: Final = 4
-# If all observers have answered, and a quorum says that the node has ended, the leader waits only for this fraction of
-# ``ask_wait_s``.
+# A leader normally waits ``settings.ask_wait_s`` for answers about a suspect. If all observers have answered, and a
+# quorum says that the node has ended, the leader waits only for this fraction of that time.
 ENDED_SHARE: Final = 0.15
 # If all have answered without such a quorum, the leader waits for this fraction, because the accused may still answer.
 SILENT_SHARE: Final = 0.6
@@ -82,6 +88,7 @@ NEWCOMER_WAIT_S: Final = 0.01
 MAX_WAITING_STATEMENTS: Final = 16_384
 # After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
 COOLING: Final = Backoff(5.0, 80.0)
+# At most this many (accuser, accused) pairs are remembered for that backoff.
 MAX_COOLING: Final = 4096
 
 
@@ -113,6 +120,7 @@ class ViewLeader:
         self._rank = 0
         # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
         self._first_at = FOREVER
+        # The latest join arrived at this time, and ``decide`` must be called at the time ``due``.
         self._last_join_at = -FOREVER
         self.due = FOREVER
 
@@ -199,6 +207,7 @@ class ViewLeader:
         self._schedule_decision()
 
     def _is_still_in_view(self, suspect: Suspect) -> bool:
+        """Whether the suspect is *in force*: the view still has it, with the accused incarnation and life."""
         alive = suspect.alive
         return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
 
@@ -312,7 +321,11 @@ class ViewLeader:
             self.due += self._rank * self.state.settings.takeover_s
 
     def _changes_due(self) -> float:
-        """Return when to decide about the waiting joins, changed statements and leaves."""
+        """Return when to decide about the waiting joins, changed statements and leaves.
+
+        Changes are collected for a moment. A burst of joins extends that wait until none has arrived for
+        ``join_quiet_s``, but to no more than ``batch_max_s`` in total.
+        """
         if not self.alive and not self.left:
             return FOREVER
         settings = self.state.settings
@@ -364,7 +377,7 @@ class ViewLeader:
     # -- the decision --------------------------------------------------------------------------------------------------
 
     def decide(self) -> tuple[list[Alive], list[Departure]]:
-        """The changes that are due: statements for the next view, and departures."""
+        """Return the changes that are due: the statements to put into the next view, and the departures from it."""
         state = self.state
         decided = self._due_suspects()
         dropped: dict[str, Departure] = {
@@ -383,7 +396,8 @@ class ViewLeader:
             if state.is_new(alive) and alive.node_id not in dropped and alive.node_id not in waiting
         ]
         if put and self._has_changed_alone():
-            # The record of this node's earlier statement is gone, and a newcomer would wait for it in vain.
+            # The view still has this node's old statement, which refers to a description of the node (its record) that
+            # no longer exists. A newcomer would try to fetch that in vain, so add the current statement.
             put.append(state.own)
 
         # Keep only what is still undecided.
@@ -400,8 +414,9 @@ class ViewLeader:
         """Return the suspects about which this leader must decide now."""
         state = self.state
         is_lossy_due = self._lossy_due() <= state.now
-        # Each wide view has other leaders, which start their wait again. Waiting there would let a series of joins
-        # postpone a removal for ever. In a small view, every node keeps its suspects.
+        # In a wide view, every decision includes the silent suspects, even if their wait is not over. The next view has
+        # other leaders, which would start the wait again, so a series of joins could postpone a removal for ever. In a
+        # small view, every node keeps its suspects from one view to the next.
         is_silent_due = self.silent_due() <= state.now or not state.view.is_small_mesh
         due = {}
         for node_id, suspect in self.suspects.items():
@@ -426,7 +441,8 @@ class ViewLeader:
     def _has_enough_accusers(self, suspect: Suspect) -> bool:
         if suspect.is_lossy:
             lossy = suspect.count(AccusationReason.LOSSY)
-            # In a small view, such accusations are left from a wide one, and a single accuser would be enough.
+            # A small view never removes a lossy member. Such accusations can only date from when the view was wide, and
+            # with a small view's quorum of 1, a single one of them would remove the member.
             return not self.state.view.is_small_mesh and lossy >= self.needed(suspect, lossy)
         # Accusations of message loss count too, because those observers do not hear the member either.
         accusers = len(suspect.accusations)
@@ -457,7 +473,9 @@ class ViewLeader:
 
 # -- proposing changes -------------------------------------------------------------------------------------------------
 
+# The number of an attempt selects the leaders to ask. It wraps around at this value, and the retries continue.
 MAX_ATTEMPTS: Final = 1000
+# While this many proposals are open, further ones are dropped.
 MAX_OPEN: Final = 16_384
 
 # A proposal is identified by its kind, "alive" or "accusation", and by the node that it is about.

@@ -21,6 +21,7 @@ from zmesh.security.crypto.certificates import Identity, is_genuine, prove, show
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
 from zmesh.security.rulings_file import Rulings, machine_certificate
 
+# This prefix is signed with each reset, so that the signature is not valid for any other kind of statement.
 CONTEXT: Final = b"zmesh audit beginning 1\0"
 MAX_BYTES: Final = 8192
 MAX_ENDED: Final = 32
@@ -61,6 +62,8 @@ class SignedLogReset(Struct, frozen=True):
     def roles(self, rulings: Rulings) -> tuple[str, ...]:
         """Return the roles that the signer's machine has now."""
         _, chain = machine_certificate((self.reset.by, self.certificate))
+        # ``prove`` verifies the chain. A ruling may have changed the roles in the machine's certificate since it was
+        # issued. Rulings identify the machine by ``holder``, a hash of its public keys.
         _, machine, keys = prove(chain, *rulings.mesh)
         return tuple(rulings.role_changes().roles_of(keys.public_keys[0].holder, machine.roles))
 
@@ -108,8 +111,8 @@ def read_log_reset(proof: bytes, mesh_id: str, authority_public: bytes) -> Signe
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CertificateRefused) as error:
         raise ProtocolViolation("malformed_checkpoint", str(error)) from None
     is_in_time = signer.not_before_ms - CLOCK_GRACE_MS <= reset.at_ms <= signer.not_after_ms
-    is_signed = (reset.mesh_id, reset.by) == (mesh_id, signer.name) and is_in_time
-    if not is_signed or not is_genuine(signer.signing_public, CONTEXT + body, signature):
+    matches_certificate = (reset.mesh_id, reset.by) == (mesh_id, signer.name) and is_in_time
+    if not matches_certificate or not is_genuine(signer.signing_public, CONTEXT + body, signature):
         raise ProtocolViolation("forged_checkpoint", f"this audit log reset was not signed by {signer.name}")
     if not (reset.machine + reset.user + reset.reason).isprintable():
         raise ProtocolViolation("malformed_checkpoint", "the reset record contains control characters")

@@ -6,6 +6,10 @@
 A node numbers its writes to each shard with a counter, under a *replica id* such as ``desk~1a2b3c4d``. The suffix
 normally comes from the file's id, so the counters continue after a restart. A *fresh* replica id has the process's
 incarnation as its suffix instead. Each shard is stored with its *context*, the set of all writes that it has seen.
+
+A shard with many writers is *split*: its context has one row per writer, so that a commit stores only the rows that
+have changed. Of a *dropped* shard, which the node no longer stores, only the counter remains. A disk also has a
+*marker*, with which ``rollback_detection.py`` notices that the disk was reset to an older state.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ concurrent writes, a register has several items, of which the newest wins. A val
 Three clocks are involved. A value's ``published_at_ms`` is by its publisher's clock. Its ``ordered_at_us``, and every
 ``now_ms`` and ``now_us`` in this file, are by the clock that all servers share (``clock.py``). ``store_now_ms`` is by
 the clock with which this node's weak store counts ttls.
+
+There are two kinds of keys. ``value.key`` is the key that the publisher has given to an event, and becomes the *name*
+of an item. A variable ``key`` is a key of the weak store. For example, an event on the topic "temperature" with the key
+"hall" is stored as an item named "hall", under the store's key "~retained/temperature".
 """
 
 from __future__ import annotations
@@ -85,6 +89,7 @@ class ShardIndex:
         # These keys of the store have changed since they were indexed.
         self.changed = {key: None for key in shard.all_keys() if key.startswith(KEY_PREFIX)}
         self.registers: dict[RegisterId, tuple[int, RetainedValue]] = {}
+        # These are the items of each store key when it was last indexed. ``update`` compares them to find changes.
         self._items: dict[str, dict[Dot, CrdtItem]] = {}
         self._positions = positions
 
@@ -96,7 +101,7 @@ class ShardIndex:
             items = self.shard.items(key)
             written = [item for dot, item in items.items() if before.get(dot) is not item]
             removed = [item for dot, item in before.items() if dot not in items]
-            # An item's name is the key of its register.
+            # Within a topic, an item's name identifies its register.
             for name in dict.fromkeys(item.name for item in (*written, *removed)):
                 superseded = self._update_register(key, name)
                 if superseded:
@@ -210,7 +215,8 @@ class RetainedServer:
         # The first read of a shard waits for another node's copy, so do all first reads concurrently.
         await asyncio.gather(*(store.readable(use) for use in uses if not use.was_read))
 
-        # Get the current copy of every shard, and create an index if that copy is new, or was replaced.
+        # Get this node's copy of every shard, and create an index if that copy is new, or was replaced. Even a read
+        # needs a writable copy, because indexing removes superseded items.
         for use in uses:
             await store.readable(use)
             shard = await store.writable(use, KEY_PREFIX)
@@ -225,6 +231,7 @@ class RetainedServer:
         self._changed.clear()
         for use in uses:
             if self._indexes[use.number].changed:
+                # ``update`` removes items from the shard, and ``wrote`` makes the store commit those removals.
                 superseded = self._indexes[use.number].update()
                 for value in superseded:
                     store.wrote(use, KEY_PREFIX + value.topic)
@@ -271,13 +278,15 @@ class RetainedServer:
         ttl_ms = value.ttl_ms
         for item in items.values():
             left_ms = self._store.ttls.left_ms(shard_number, item.dot)
-            # If the store is not counting this ttl, as after a restart, use an expiry that it has corrected earlier.
+            # ``left_ms`` is None if the store has no countdown for the item, as after a restart. But if the store
+            # noticed a jump before that, it has postponed the item's stored expiry. Detect this by comparing with the
+            # expiry that follows from the time of the write, ``item.stamp``.
             original_expires_ms = milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
             was_postponed = item.expires_ms > original_expires_ms
             if left_ms is None and was_postponed:
                 left_ms = item.expires_ms - max(store_now_ms, now_ms)
             if left_ms is not None:
-                # The item outlives its value by ``TOMBSTONE_MS``.
+                # The value expires ``TOMBSTONE_MS`` before its item. A ttl counts from the time of publication.
                 value_expires_ms = now_ms + left_ms - TOMBSTONE_MS
                 ttl_ms = max(ttl_ms, value_expires_ms - value.ordered_at_us // 1000)
 
@@ -338,6 +347,7 @@ class RetainedServer:
         elif stored is not None:
             if ordered_at_us < _plausible_time_us(stored, now_us):
                 return value
+            # The new value wins. Give it a strictly later time, so that it also wins on the other replicas.
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored
 
@@ -363,6 +373,7 @@ class RetainedServer:
         store_now_ms = store.ttls.follow_clock()
         item = shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), store.stamp(), expires_ms)
         if expires_ms:
+            # Start the store's countdown, with the expiry converted from the shared clock to the store's.
             store.ttls.start(shard_number, key, item, store_now_ms + expires_ms - now_ms)
         store.wrote(store.uses[shard_number], key)
 

@@ -9,6 +9,8 @@ port of a node that has died. So each listener has a random secret, and each con
 
 A proof is an HMAC of the sender's role and both nonces, so it can be neither replayed nor reflected. The data after the
 handshake is not encrypted, because only administrators can capture loopback traffic.
+
+A client reads the port and the secret from a private file of the listener's user.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class LoopbackListener(socket.socket):
     def __init__(self, listening: socket.socket) -> None:
         super().__init__(fileno=listening.detach())
         self.secret = os.urandom(SECRET_BYTES)
+        # The listener's creator adds cleanups here, such as closing the file with the secret.
         self.on_close = ExitStack()
         # This maps each connection whose handshake is unfinished to its deadline, oldest first.
         self._handshakes: dict[socket.socket, Timeout] = {}
@@ -160,6 +163,7 @@ class LoopbackClient(socket.socket):
     def _prepare_read(self) -> None:
         if not self._is_authenticated:
             self._finish_handshake()
+        # A socket without a timeout waits for data here, in short steps, so that Ctrl-C works.
         while self.gettimeout() is None:
             readable, _, _ = select.select([self], [], [], INTERRUPT_CHECK_S)
             if readable:

@@ -44,7 +44,8 @@ def check_python() -> None:
 def _end_descendants_at_exit() -> None:
     """Enter a job object, whose processes Windows terminates when this process ends and thus closes the handle.
 
-    A process that is started with ``CREATE_BREAKAWAY_FROM_JOB`` survives. If a sandbox forbids jobs, all do.
+    A process that is started with ``CREATE_BREAKAWAY_FROM_JOB`` survives. If a sandbox forbids job objects, this
+    function has no effect.
     """
     job = HANDLE(kernel32.CreateJobObjectW(None, None))
     flags = _JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE | _JOB_OBJECT_LIMIT_BREAKAWAY_OK
@@ -55,6 +56,7 @@ def _end_descendants_at_exit() -> None:
 
 
 def mark_descendants() -> int | None:
+    """Make this process's descendants end with it. On POSIX, this returns a mark by which they can be found."""
     _end_descendants_at_exit()
     return None  # Windows ends the descendants itself, so nobody needs a mark to find them.
 
@@ -75,6 +77,7 @@ def clock_with_sleep() -> Callable[[], float]:
 
 
 def boot_identity() -> bytes:
+    """Return an id that all processes of this machine share. Unlike on POSIX, it stays the same after a reboot."""
     access = winreg.KEY_READ | winreg.KEY_WOW64_64KEY
     with winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, r"SOFTWARE\Microsoft\Cryptography", access=access) as key:
         installation, _ = winreg.QueryValueEx(key, "MachineGuid")

@@ -31,8 +31,10 @@ class OutputReader:
     """
 
     def __init__(self, store: JobStore, job_id: str, record: JobRecord, after: int) -> None:
+        """Prepare to read the items whose position in the output is greater than ``after``."""
         self._store = store
         self._job_id = job_id
+        # A later job may reuse the id, but never the uid.
         self._uid = record.uid
         self._prefix = store.keys.data(record)
         self._position = after
@@ -72,14 +74,15 @@ class OutputReader:
         self._must_read = False
         self._batches.clear()
         store = self._store
-        later = Range(self._prefix + JOB_OUTPUT, self._prefix + batch_name(self._position))
+        later = Range(self._prefix + JOB_OUTPUT, after=self._prefix + batch_name(self._position))
         reads = Get(store.keys.status + self._job_id), later
-        done = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
-        status = item_at(done, 0)
+        results = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
+        status = item_at(results, 0)
         record = None if status is None else read_record(status.value)
         if record is None or record.uid != self._uid:
             raise UnknownJob(f"job {self._job_id!r} of {store.function} has expired while its output was being read")
-        page = page_at(done, 1)
+        page = page_at(results, 1)
+        # A watch may have set the flag again during the read.
         self._must_read = self._must_read or page.more
         return page.items, record.has_ended and not page.more
 
@@ -110,5 +113,6 @@ class OutputReader:
         if len(self._batches) + len(changes) > MAX_BUFFERED_BATCHES:
             self._must_read = True
         else:
+            # A change with version 0 is a deletion.
             self._batches.extend(change for change in changes if change.version)
         self._wakeup.set()

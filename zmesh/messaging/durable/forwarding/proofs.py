@@ -5,7 +5,7 @@ the receiver which node, the *origin*, has really sent them.
 
 The origin signs a list with one digest for each message of a span (a run of consecutive messages). The proof therefore
 stays valid if the span is split. It is sent and stored as a header. Headers are strings, so the proof's bytes are
-decoded as Latin-1.
+decoded as Latin-1. All headers of a span are in ``span.trace``, including those that are not for tracing.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 PROOF_HEADER: Final = "zmesh-sender"
 DIGEST_BYTES: Final = 12  # With this size, the proof of the longest span and certificate still fits into a header.
+# This prefix is signed with the digests, so that the signature is not valid for anything else.
 _CONTEXT: Final = b"\xc1forwarded messages"
 _decoder: Final = msgpack.Decoder(tuple[str, bytes, bytes, bytes])
 
@@ -30,7 +31,7 @@ _decoder: Final = msgpack.Decoder(tuple[str, bytes, bytes, bytes])
 class _Proof(Struct, frozen=True):
     """The content of ``PROOF_HEADER``, which is a MessagePack array of these fields."""
 
-    ticket: str = ""
+    ticket: str = ""  # The origin can recall the span under this name.
     certificate: bytes = b""
     digests: bytes = b""  # The digests of all messages are concatenated.
     signature: bytes = b""
@@ -42,6 +43,7 @@ def _digests(span: StoredSpan) -> Iterator[bytes]:
     It leaves out which member of a queue gets the message, because the sender does not decide that.
     """
     classes = (span.trace or {}).get(CLASSES_HEADER, "")
+    # Sign only the destination that the sender chose: a group, else a capability or queue (``target``), else an agent.
     target = "" if span.group else span.target
     to_agent = 0 if span.target else span.to_agent
     destination = span.group, target, to_agent

@@ -8,6 +8,9 @@ disk, so the sender *keeps* the message until it has ended, for example by being
 - *lost*: it has stayed stranded, or its node has reported that it lacks the messages. ``bookmarks/recovery.py`` then
   decides what to send again.
 - *unobserved*: it was restored from the journal, and the holder has not reported its progress to this process.
+
+Messages are stored in *spans*: runs of consecutive messages that share a row of the journal. An agent's *home* is the
+node on which it is registered now, which is normally the holder.
 """
 
 from __future__ import annotations
@@ -41,8 +44,9 @@ LAST_ACKS_S: Final = 1.0
 class KeptMessages:
     """Tracks kept messages across restarts, and notices when their agent's id has left the node that holds them.
 
-    Like a work item, a kept message is tracked in ``AssignedWork`` until it has ended. Unlike one, it never changes its
-    agent or its number, so the receiver need not ask whether it is still assigned.
+    The outbox also holds on to *work items*: messages that any agent of a capability or queue may handle. Kept messages
+    reuse their bookkeeping, so ``WorkQueue`` ends and resends both kinds. Only the row of a work item has a ``target``,
+    which names that capability or queue.
     """
 
     def __init__(
@@ -56,12 +60,15 @@ class KeptMessages:
         self._runtime = runtime
         self._shipper = shipper
         self._spans = spans
+        # The shipper sends spans. Its state machine, a ``DurableSender``, has those that are not acknowledged yet.
         self._machine = shipper.machine
         self._backlog = shipper.backlog
+        # A span is *assigned* to a node from when that node has stored it until its messages have ended.
         self._assigned = shipper.backlog.assigned
         self._work = work
         self._locator = locator
-        # Maps each lost sequence to the last number that its node says it has, or to None if it was found stranded.
+        # The keys are the lost sequences. If a node has reported missing messages, the value is the number of the last
+        # message that it has. If the sequence is lost because it stayed stranded, the value is None.
         self.lost = work.lost_kept
         self.awaits_acks = False  # Acks are passed to ``receive_ack`` only if this is set, which keeps them cheap.
         self._ack_arrived = asyncio.Event()
@@ -94,7 +101,8 @@ class KeptMessages:
         """Mark the sequences as observed whose holder reports progress in this ack."""
         for position in ack.ended:
             sequence = position.to_agent, position.priority
-            # A new machine with the holder's name reports 0.
+            # A report of 0 does not count. It may come from a new machine that has taken the holder's name, and that
+            # knows nothing about what the holder has handled.
             if position.last and self.holder_of(sequence) == node_id:
                 self._unobserved.pop(sequence, None)
         self._ack_arrived.set()
@@ -149,10 +157,14 @@ class KeptMessages:
         return home is not None or not self._locator.is_up(holder)
 
     def is_still_lost(self, sequence: OutboxKey) -> bool:
-        """Check a lost sequence again. If this node has just started, it may only have been slow to find the holder."""
+        """Check a lost sequence again. If this node has just started, it may only have been slow to find the holder.
+
+        A node's own report that it lacks the messages needs no second check.
+        """
         return self.lost[sequence] is not None or self._is_stranded(sequence)
 
     def end_up_to(self, sequence: OutboxKey, last: int) -> None:
+        """Mark the sequence's messages up to the number ``last`` as ended, so that they are not sent again."""
         self._work.end_up_to(SequencePosition(*sequence, last))
         self._ack_arrived.set()
 
@@ -166,8 +178,9 @@ class KeptMessages:
             return
         home = self._locator.home_of(position.to_agent)
         if home is not None:
-            # The new node has rejected any later messages, because it lacked the kept ones.
-            self._shipper.apply(self._machine.gap(self._runtime.clock(), home, *sequence, 0))
+            # No kept message is left to resend. But the agent's new node has rejected any later messages, because it
+            # lacked the kept ones. Act as if it had reported a gap, which resends all unacknowledged messages.
+            self._shipper.apply(self._machine.gap(self._runtime.clock(), home, *sequence, last=0))
 
     def postpone(self, sequence: OutboxKey) -> None:
         """Stop treating a sequence as lost for now, because its holder may only be temporarily unreachable."""
@@ -188,6 +201,7 @@ class KeptMessages:
                     await self._ack_arrived.wait()
 
     def _is_on_ephemeral_node(self, agent_id: int) -> bool:
+        """Whether the agent is on a running ephemeral node, for which this node keeps its messages."""
         home = self._locator.home_of(agent_id)
         return (
             home is not None and self._locator.is_up(home) and self._locator.keeps_copies(self._runtime.node_id, home)
@@ -225,6 +239,9 @@ class KeptMessages:
                 self._spans.table.store_nodes(holders)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
+    #
+    # When a holder gives up on a message, it reports a dead letter by its ``LetterKey``. ``letter_copies/copies.py``
+    # then calls ``read`` to copy the message into this node's dead letters, and ``end`` to remove it from the outbox.
 
     async def read(self, node_id: str, key: LetterKey) -> StoredSpan | None:
         """Read a message that was sent to a node. Returns None if the outbox does not have it."""
@@ -245,9 +262,11 @@ class KeptMessages:
         if span is not None and span in self._assigned:
             self._work.end_parts(span, [(key.number, key.number)])
             if span not in self._spans.stored:
+                # That was the span's last unfinished message, so the whole span counts as finished.
                 self._backlog.finished[key.to_agent] += span.length
 
     def _find(self, key: LetterKey) -> SentSpan | None:
+        """Return the span that contains a message, whether or not its receiver has acknowledged it."""
         assigned = self._assigned.within(key.to_agent, key.priority, key.number, key.number)
         queued = takewhile(lambda span: span.first <= key.number, self._machine.spans_of(key.to_agent, key.priority))
         for span in chain(assigned, queued):

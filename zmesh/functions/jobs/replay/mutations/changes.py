@@ -17,6 +17,10 @@ A snapshot cannot show who made a change. Other code may have modified the objec
 - If the job's own code made the change, that code makes it again in a replay, so nothing needs restoring.
 - If a concurrent step may have made the change, running that step again could apply the change twice. zmesh blocks the
   job instead of running that step.
+
+A large argument is tracked only in part, and the baseline of a large collection starts with only a sample in its
+``contents``. ``Baseline.load()`` completes that baseline, on the assumption that items were only appended, and returns
+the full earlier contents. If the sampled items have changed, it returns ``UNKNOWN``.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ from zmesh.serialization.wire import fields_of
 
 logger = logging.getLogger("zmesh.jobs")
 # When a synchronous step times out, its thread keeps running and may still modify the step's arguments. Checking for
-# those changes slows every later operation, so each scope checks at most this many timed-out steps.
+# those changes slows every later operation, so a job or step checks at most this many *abandoned* steps.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 # The following reasons complete the error message for changes that a replay cannot restore.
@@ -63,7 +67,7 @@ OTHER_ARGUMENTS: Final = "the arguments differ from those that it had"
 CONFLICT: Final = "the job's own code has changed the same object while the step ran"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
-# An object that a traversal has yet to visit: its path, the object, and whether changes to it are optional.
+# An object that a traversal has yet to visit: its path, the object, and whether a replay may skip changes to it.
 _Unvisited = tuple[ObjectPath, Any, bool]
 
 
@@ -175,9 +179,12 @@ class ArgumentWatch:
         # those changes may have come from this step, so running this step again could apply them twice.
         self.is_entangled = False
         self._objects = objects
+        # ``name`` identifies the step in recorded paths, whereas ``label`` is shown to the user.
         self._name = name
         self.label = label
         self._may_have_clients = may_have_clients
+        # This has the baseline and the path of each watched object. In turn, ``Baseline.watches`` has the watches of
+        # all steps that share that baseline.
         self._paths: dict[Baseline, ObjectPath] = {}
         # These objects were passed to earlier steps that the job no longer waits for. The threads of those steps may
         # still be modifying the objects.
@@ -195,8 +202,8 @@ class ArgumentWatch:
         for argument in tracked_arguments:
             tracked.update(argument.baselines)
             restorable |= argument.baselines.keys() - argument.sentinels
-        # These objects stand in for the untracked part of a large argument. A change to one of them is not restored,
-        # because the step has probably changed untracked objects too.
+        # *Sentinels* are tracked objects that serve as spot checks for the untracked part of a large argument. If one
+        # has changed, untracked objects have probably changed too, so the change is recorded as unrestorable.
         self._sentinels = tracked.keys() - restorable
 
         is_optional = False
@@ -241,7 +248,8 @@ class ArgumentWatch:
                 snapshot.is_optional = is_optional or (self._may_have_clients and not is_data(snapshot.contents))
                 baselines[id(value)] = snapshot
             elif snapshot is not None and snapshot.is_complete:
-                # This step tracks the object in full, but the other step's snapshot may be only a sample.
+                # This step tracks the object in full, but the existing baseline may be only a sample. Complete it now,
+                # before this step can change the object.
                 baselines[id(value)].load()
             baseline = baselines[id(value)]
             found[id(value)] = path, baseline
@@ -317,9 +325,9 @@ class ArgumentWatch:
         receives this step's result.
         """
         changed = self._scan_for_changes()
-        is_behind = any(watch.is_awaiting_delivery for baseline in changed for watch in baseline.watches)
+        is_other_step_recording = any(watch.is_awaiting_delivery for baseline in changed for watch in baseline.watches)
         self.is_awaiting_delivery = True
-        if is_behind:
+        if is_other_step_recording:
             return self._encoded(changed, room_bytes=0, problem=NOT_YET)
         return self._encoded(changed, room_bytes, TOO_LARGE)
 
@@ -337,6 +345,7 @@ class ArgumentWatch:
         data = _encode(RecordedChanges(digest, patches, is_shared))
         if len(data) <= room_bytes:
             return data
+        # The patches do not fit. That fails a replay only if it may not skip them all.
         is_needed = not all(patch.is_optional for patch in patches)
         return _encode(RecordedChanges(digest, [], is_shared, problem if is_needed else ""))
 
@@ -400,7 +409,8 @@ class ArgumentWatch:
             if type(value) is not set or (baseline is not None and baseline.contents == contents):
                 continue
             members = sorted(contents, key=hash)
-            # A shared set is left alone, because another step's thread may be using it.
+            # A shared set is left alone, because another step's thread may be using it. So is a set whose size has
+            # changed since it was read.
             if not self._objects.is_shared(value) and len(members) == len(value):
                 # ``set.pop`` must also give the same results in a replay. CPython remembers where the previous pop
                 # stopped, even after ``clear``. Adding and popping 0 resets that position.
@@ -415,7 +425,8 @@ class ArgumentWatch:
     def restore(self, data: bytes) -> None:
         """Apply recorded changes to the arguments. Raises ``Unrestorable``."""
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
-        # There is nothing to restore if the job's own code has already made the same changes.
+        # The step has not run in this replay, so all changes found now are by the job's own code. If they equal the
+        # recorded ones, there is nothing to restore.
         own = self._patches(self._scan_for_changes())
         if _digest(own) == recorded.digest:
             return
@@ -463,6 +474,7 @@ class ArgumentWatch:
         if self._objects.parent is not None and self._objects.parent.is_shared(value):
             raise ValueError("the step around it shares them with a concurrent step")
         set_contents(value, target)
+        # The patch may include changes by the other steps that share the object, so those must not run again.
         if is_shared and not patch.is_optional:
             for watch in baseline.watches:
                 if watch is not self and baseline not in watch._inherited:
@@ -517,6 +529,7 @@ def _keep_own_items(before: Any, present: Any, target: Any) -> None:
 
 
 def _comparison_key(value: object) -> object:
+    """Return a key that is equal for a value and its decoded copy. An unserializable value equals only itself."""
     with suppress(Mismatch):
         return type(value), canonical(value)
     return id(value)
