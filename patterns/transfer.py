@@ -142,7 +142,8 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
     async def fetch(self, name: bytes, first: int = 0) -> AsyncIterator[bytes]:
         """Yield the chunks of ``name`` in order, from chunk ``first``. Raises ``RequestTimeout`` or ``Refused``."""
         check_frames([name])
-        await until_free(lambda: self._machine.state is not TransferClientState.IDLE)
+        # After a ``break`` out of an earlier ``fetch``, the event loop needs a few iterations to close that generator.
+        await until_free(is_busy=lambda: self._machine.state is not TransferClientState.IDLE)
         self._driver.act(self._machine.fetch, name, first)
         try:
             while True:
@@ -252,6 +253,7 @@ class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
                         chunk = read(request.name, request.number)
                     self._reply(request, chunk)
                 except BLOCKING_FAILURES as error:
+                    # If the cause is that ``read`` is async, raise a ``UsageError`` that says so.
                     check_blocking(read, chunk)
                     self._fail(request, read, error, raise_errors)
 
@@ -543,6 +545,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return self._request_next(now, transfer)
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        """Ask for ``progress`` reports on the clients without credit, whose chunks may still be in transit."""
         return {client: not transfer.source.may_send for client, transfer in self._transfers.items()}
 
     def progress(self, now: float, progress: Progress) -> None:

@@ -36,6 +36,7 @@ def limiting_shutdown(stop: StopRequest, grace_s: float, label: str) -> Iterator
     deadlines: queue.SimpleQueue[float | None] = queue.SimpleQueue()
 
     def set_deadline(is_hurried: bool) -> None:
+        # A hurried stop, as after a second SIGTERM, skips the grace period.
         deadlines.put(time.monotonic() + (0.0 if is_hurried else grace_s) + STOP_MARGIN_S)
 
     arguments = (deadlines, threading.get_ident(), label)

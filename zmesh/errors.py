@@ -82,7 +82,7 @@ __all__ = [
 Case = Literal["", "ambiguous_job", "cut_off", "no_description", "no_journal", "unknown_capability"]
 
 # Between nodes of all versions, a failure has only a class name and a message. The messages that a receiver interprets
-# are therefore part of the protocol, and are all defined here: these four, and ``InvalidArguments.at``. Keep them.
+# are therefore part of the protocol, and must not be reworded. They are these four, and ``InvalidArguments.at``.
 CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
 DISK_FULL: Final = "disk is full"
 MAYBE_APPLIED: Final = "the call to {actor} may or may not have taken effect: "
@@ -175,7 +175,8 @@ class InvalidArguments(UsageError):
     @property
     def path(self) -> str:
         """The path of the invalid value, such as ``order.items[2].count``, or "" if no single value is at fault."""
-        # Parse the message that ``at`` creates. With an earlier colon, the text is only quoted in another problem.
+        # Parse the message that ``at`` creates: "FUNCTION: argument `PATH`: PROBLEM". If a colon comes earlier, the
+        # message has no path of its own, and its problem merely quotes another such error.
         function, separator, path_and_problem = str(self).partition(": argument `")
         if not separator or ": " in function:
             return ""
@@ -428,6 +429,7 @@ def check(condition: object, what: str) -> None:
         raise InternalError(f"{what} (this is a bug in zmesh, please report it)")
 
 
+# This error is not among the public names, so the tree at the top omits it.
 class LeaseGone(MinorityPartition):
     """The lease has expired or was revoked.
 

@@ -39,7 +39,8 @@ WAIT_S: Final = 10.0
 # Even with an unlimited ``zmq.LINGER``, an object that was not closed must not keep its program from ending.
 MAX_UNCLOSED_WAIT_S: Final = 10.0
 
-# ZeroMQ frees a queue in steps of half its length, so a window and some heartbeats must fit into one half.
+# The hub's send queue for a peer must hold all messages that flow control allows in transit (the *window*), and some
+# heartbeats. ZeroMQ frees a queue in steps of half its length, so they must fit into one half.
 MAX_QUEUED_MESSAGES: Final = 2500
 
 # The protocol depends on these socket options.
@@ -93,7 +94,8 @@ class _TwoWayHandle(Handle[None]):
 
 def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger_s: float) -> None:
     """Send the messages of an object that its program has dropped, or has left open at exit."""
-    # The garbage collector may have interrupted the drain thread while that was running this very machine.
+    # The *drain thread* runs the machine in the background while the user's code is busy. The garbage collector may
+    # call this function on that thread, in the middle of the machine's code, where flushing is unsafe.
     if not drain_thread.is_current:
         # The program may have destroyed its context.
         with suppress(zmq.ZMQError, NetworkError):
@@ -119,6 +121,7 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
         until = math.inf if timeout_s is None else driver.end_of(timeout_s)
         while True:
             try:
+                # The machine's ``accept`` takes the outgoing message, and returns the frames to send.
                 return driver.send(SOCKET, self._machine.accept, name, frames)
             except ReceiverFull:
                 pass
@@ -165,7 +168,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
                 pass
             if not await driver.wait_until(partial(self._machine.may_send, name), until):
                 raise driver.wait_error(timeout_s, self._machine.describe_full(name))
-        await driver.give_way()
+        await driver.give_way()  # A sender that never has to wait must still let other tasks run.
 
     async def _receive(self) -> HubEvent:
         await self._driver.give_way()
@@ -205,8 +208,8 @@ class _Hub(_TwoWayHandle, Listener[None]):
         if config.authenticates and context is None:
             raise ConfigurationError(NEEDS_AUTHENTICATOR)
         self._machine = HubMachine(pulse, max_frame_bytes, os.urandom, authenticates=config.authenticates)
-        # Handover lets a bare DEALER have its routing id back after a power loss. With keys, it would let one peer take
-        # another's messages.
+        # With ``ROUTER_HANDOVER``, a new connection takes over a routing id that is in use. A plain DEALER needs that
+        # to return after a power loss. With keys it is off, because one peer could take another's messages.
         defaults: Options = {zmq.SNDHWM: MAX_QUEUED_MESSAGES, zmq.ROUTER_HANDOVER: int(not config.authenticates)}
         config = replace(config, bind=[endpoint], defaults=defaults, names_callers=True)
         self._drive(self._machine, {SOCKET: config}, context)

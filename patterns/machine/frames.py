@@ -128,11 +128,11 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
 
 
 def receiver_of(
-    socket: zmq.Socket[bytes], longest_frame: float, gives_views: bool = False
+    socket: zmq.Socket[bytes], max_frame_bytes: float, gives_views: bool = False
 ) -> Callable[[int], list[bytes]]:
     """Return a function that takes ``recv`` flags and receives a multipart message.
 
-    If any frame exceeds ``longest_frame``, the function drops the message and raises ``MessageTooLarge``. If
+    If any frame exceeds ``max_frame_bytes``, the function drops the message and raises ``MessageTooLarge``. If
     ``gives_views`` is true, a large final frame is returned as a read-only view instead of a copy. Single-frame
     messages are always copied.
     """
@@ -143,15 +143,15 @@ def receiver_of(
         data = frame.bytes
         frames = [data]
         # This stays 0 unless a frame is too large. Even then all frames are read, to reach the next message.
-        oversized_bytes = len(data) if len(data) > longest_frame else 0
+        oversized_bytes = len(data) if len(data) > max_frame_bytes else 0
         while frame.more:
             frame = receive(flags, False)
             data = frame.bytes
-            if len(data) > longest_frame:
+            if len(data) > max_frame_bytes:
                 oversized_bytes = len(data)
             frames.append(data)
         if oversized_bytes:
-            raise MessageTooLarge(_too_long(oversized_bytes, longest_frame))
+            raise MessageTooLarge(_too_long(oversized_bytes, max_frame_bytes))
         return frames
 
     def receive_with_view(flags: int) -> list[bytes]:
@@ -159,8 +159,8 @@ def receiver_of(
         while received[-1].more:
             received.append(receive(flags, False))
         longest = max(map(len, received))
-        if longest > longest_frame:
-            raise MessageTooLarge(_too_long(longest, longest_frame))
+        if longest > max_frame_bytes:
+            raise MessageTooLarge(_too_long(longest, max_frame_bytes))
         *others, last = received
         is_shared = others and len(last) > MAX_COPIED_BYTES
         return [
@@ -172,9 +172,12 @@ def receiver_of(
 
 
 def router_receiver_of(
-    router: zmq.Socket[bytes], longest_frame: float, seen: dict[bytes, int]
+    router: zmq.Socket[bytes], max_frame_bytes: float, seen: dict[bytes, int]
 ) -> Callable[[int], list[bytes]]:
-    """Like ``receiver_of``, but record the file descriptor of each sender whose routing id is not in ``seen``."""
+    """Like ``receiver_of``, but record the file descriptor of each sender whose routing id is not in ``seen``.
+
+    The driver uses those descriptors to measure the progress of large messages on each peer's connection.
+    """
     receive = super(zmq.Socket, router).recv
 
     def receive_message(flags: int) -> list[bytes]:
@@ -192,8 +195,8 @@ def router_receiver_of(
             if len(data) > longest:
                 longest = len(data)
             frames.append(data)
-        if longest > longest_frame:
-            raise MessageTooLarge(_too_long(longest, longest_frame))
+        if longest > max_frame_bytes:
+            raise MessageTooLarge(_too_long(longest, max_frame_bytes))
         return frames
 
     return receive_message

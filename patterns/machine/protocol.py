@@ -1,4 +1,8 @@
-"""The protocol of a pattern as a state machine without I/O, and the effects that it returns."""
+"""The protocol of a pattern as a state machine without I/O, and the effects that it returns.
+
+A *driver* owns the sockets. It tells the machine of each event, such as a message or a timeout, and carries out the
+*effects* that the machine returns, such as sending a message.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,8 @@ from zmesh.errors import InternalError, NetworkError, check
 # A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
 Frames = Sequence[bytes]
 
-# A *ticket* is the id of a call that waits for its own result. Tickets start at 1. This value stands for the driver's
-# ``next`` method, which returns the items that belong to no such call.
+# A *ticket* is the id of a call that waits for its own result. Tickets start at 1. Items that belong to no such call
+# have ``NO_TICKET``, and the user gets them from the driver's ``next`` method.
 NO_TICKET: Final = 0
 
 # The type of the values that a machine delivers to its user, such as replies or requests.

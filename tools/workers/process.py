@@ -1,4 +1,8 @@
-"""The supervisor's handles of its processes: ``ForkServer``, and a ``WorkerProcess`` for each worker."""
+"""The supervisor's handles of its processes: ``ForkServer``, and a ``WorkerProcess`` for each worker.
+
+The fork server is a process that forks the workers on request. When a worker is replaced, a *handover* moves its
+subscriptions to the new one in several steps. A ``Remainder`` has the events that a subscriber leaves unhandled.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class ForkServer:
     """Starts the fork server when it is first needed, and again if it has died."""
 
     def __init__(self, hash_seed: str, prompt: socket.socket | None) -> None:
+        # If the supervisor shows an interactive prompt, each worker gets this socket to it, for debugging.
         self._prompt = prompt
         self._hash_seed = hash_seed
         self._process: subprocess.Popen[bytes] | None = None
@@ -65,6 +70,7 @@ class ForkServer:
         if self._socket is not None:
             self._socket.close()
         ours, theirs = socket.socketpair()
+        # Only the supervisor reports to systemd, so its children do not get that socket.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         with theirs:
             self._process = subprocess.Popen(
@@ -220,7 +226,7 @@ class WorkerProcess:
             self._writer.write(channel.encode(message))
 
     async def perform(self, order: channel.HandOver) -> dict[str, Remainder]:
-        """Have the worker perform a step of a handover. Returns nothing if it exits or hangs instead."""
+        """Have the worker perform a step of a handover. Returns ``{}`` if it exits or hangs instead."""
         self.send(order)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(order.timeout_s + HANDOVER_MARGIN_S):
@@ -228,10 +234,16 @@ class WorkerProcess:
         return self._handed_over.pop(order.step, {})
 
     def set_drained(self, *, is_on: bool) -> None:
+        """Turn maintenance mode on or off. ``is_drained`` stays false until the worker reports that it is idle."""
         self.is_drained = False
         self.send(Drain(is_on))
 
     def retire(self, *, leaves_service: bool, has_successor: bool) -> None:
+        """Ask the worker to report when its running work has finished.
+
+        With ``leaves_service``, it takes no new work. With ``has_successor``, nothing waits for its exit, so it also
+        waits for the threads of calls that have timed out or were cancelled.
+        """
         self.is_retiring = self.is_retiring or leaves_service
         self.send(channel.Retire(self.is_retiring, has_successor))
 

@@ -1,4 +1,11 @@
-"""The program of a worker: it imports the user's code, and serves it as a node until its supervisor stops it."""
+"""The program of a worker: it imports the user's code, and serves it as a node until its supervisor stops it.
+
+The supervisor sends ``Load``, then ``Join``, and finally ``Stop``. In between, it may give three kinds of orders:
+
+- ``Drain``: enter maintenance mode, and report when the running work has finished. This can be undone.
+- ``HandOver``: perform one step of moving subscriptions from an old worker to its replacement.
+- ``Retire``: this worker is unhealthy and will be stopped, so report when no work is left that could still finish.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +81,8 @@ def main(supervisor: socket.socket) -> int:
     try:
         code = _run(supervisor)
     finally:
-        # Python waits for the user's threads and child processes, and only a worker that has exited is restarted.
+        # At exit, Python waits for the user's threads and child processes, which may never end. The supervisor restarts
+        # only a worker that has exited, so this timer forces the exit.
         timer = threading.Timer(STOP_TIMEOUT_S, os._exit, (code,))
         timer.daemon = True
         timer.start()
@@ -178,6 +186,10 @@ class WorkerNode:
 
     One task reads the channel, and sorts the orders into a queue for each kind. Draining, handovers and retirement each
     have a task that follows its queue, so a slow order never delays ``Stop``.
+
+    ``stop.set()`` begins a graceful shutdown, and ``stop.hurry()`` one without a grace period.
+    ``stop.unless_set(work)`` awaits the work, but cancels it and returns None at a shutdown. ``cancelled(task)``
+    cancels a task, and awaits its end.
     """
 
     def __init__(
@@ -248,16 +260,19 @@ class WorkerNode:
 
     async def _join_and_serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
         network = self._network
+        # A thread is *abandoned* if its call has timed out or was cancelled: Python cannot stop it. Tracking such
+        # threads must begin before the user's code runs on the loop.
         threads = AbandonedThreads(network, ThreadPoolExecutor())
         with starting():
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
         if join.only_delivers:
+            # This worker serves nothing. Its node sends the durable messages that are left in its journal.
             async with _logging_incidents(network, self._log):
-                await self._stop.unless_set(self._deliver_journal())
+                await self._stop.unless_set(self._wait_until_journal_is_empty())
         elif not self._stop.is_set:
             await self._serve(join, threads, writer)
 
-    async def _deliver_journal(self) -> None:
+    async def _wait_until_journal_is_empty(self) -> None:
         while not node_of(self._network).durable.is_empty:  # noqa: ASYNC110 - no event marks that
             await asyncio.sleep(DELIVERY_POLL_S)
 
@@ -266,6 +281,8 @@ class WorkerNode:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
+        # These subscribers replace those of an old worker, and handle no events until the handover. A durable one also
+        # learns its previous topic pattern, if that has changed.
         for name in join.successors:
             self._handovers[name].has_predecessor = True
         for name, pattern in join.former_patterns.items():
@@ -294,7 +311,7 @@ class WorkerNode:
     async def _greet_other_nodes(self) -> None:
         """Ping all other nodes. A node that has answered knows this worker, and can call it when the old one stops."""
         network = self._network
-        await network.wait_for_news()
+        await network.wait_for_news()  # Wait until the registry lists the other nodes.
         others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
         pings = (network.ping(node.node_id, GREETING_TIMEOUT_S) for node in others)
         await asyncio.gather(*pings, return_exceptions=True)
@@ -325,6 +342,7 @@ class WorkerNode:
             self._network.set_maintenance(is_on or self._has_left_service)
 
     async def _drain(self, writer: asyncio.StreamWriter) -> None:
+        # The result of ``drain`` is true if work is still unfinished at its timeout.
         while await self._network.drain(DRAIN_STEP_S):
             pass
         writer.write(channel.encode(Drained()))
@@ -332,7 +350,11 @@ class WorkerNode:
     async def _retire(
         self, agents: Sequence[Agent], threads: AbandonedThreads, watchdog: WorkerWatchdog, writer: asyncio.StreamWriter
     ) -> None:
-        """Follow the orders to retire, and tell the supervisor when the running work has finished."""
+        """Follow the orders to retire, and tell the supervisor when the running work has finished.
+
+        With ``leaves_service``, the worker takes no new work. With ``has_successor``, nothing waits for this worker's
+        exit, so it can wait for its abandoned threads too. A later order replaces the current one.
+        """
         order = await self._retirements.get()
         grace_ends = time.monotonic() + self._network.config.grace_period_s
         if order.has_successor:
@@ -341,7 +363,8 @@ class WorkerNode:
             if order.leaves_service and not self._has_left_service:
                 self._has_left_service = True
                 await node_of(self._network).retire()
-            # Abandoned threads may be healthy. Only those that have kept other work waiting get a time limit.
+            # An abandoned thread may still do useful work, so it has no time limit. The exceptions are the watchdog's
+            # ``culprits``, which have kept other work waiting. They get only the grace period.
             awaited = threads.running() if order.has_successor else set()
             if time.monotonic() >= grace_ends:
                 awaited -= watchdog.culprits

@@ -36,9 +36,11 @@ class AttachedCalls:
         self._stub = Stub(callee, options)
         self._info: FunctionInfo | None = None
         self.callee = self._stub.callee
+        # The stub has the options in two forms: ``given`` by the user, and as ``options`` converted for requests.
         self.options = self._stub.given
 
     async def _ask(self, op: Op, payload: bytes, read: Callable[[bytes], Any]) -> Any:
+        """Send a request, and ``read`` its reply. An exception that the function declares is raised as itself."""
         stub = self._stub
         try:
             reply = await self._dispatcher.perform(stub.request(op, payload), stub.on_progress)
@@ -47,6 +49,7 @@ class AttachedCalls:
         return read(reply)
 
     def outage_limit_s(self, elapsed_s: float) -> float:
+        """Return how many more seconds a job may wait for the function to become available."""
         options = self._stub.options
         return min(options.timeout_s or inf, options.idle_timeout_s or inf) - elapsed_s
 

@@ -40,8 +40,9 @@ class ClientNetwork(AgentNetwork):
 def client_network(config: NetworkConfig) -> ClientNetwork:
     """Create a client's own node, which has not joined yet."""
     changed = config.with_changes(client=True)
-    # Keep the record of which settings came from variables or files, because other processes share those values. The
-    # config is frozen, so this needs ``object.__setattr__``.
+    # ``found_elsewhere`` names the settings that came from variables or files. Such a name or port is meant for the
+    # machine's node, so the client must know their origin. ``with_changes`` drops the changed settings from that set,
+    # so restore it. The config is frozen, which is why this needs ``object.__setattr__``.
     object.__setattr__(changed, "found_elsewhere", config.found_elsewhere)
     return ClientNetwork(changed)
 
@@ -82,7 +83,10 @@ class LocalOperations:
             raise self._explained(error) from None
 
     async def _meet_others(self, request: Request) -> None:
-        """Dial the machine's nodes if this node has no peers, and its other clients before the first use of a topic."""
+        """Dial the machine's nodes if this node has no peers, and its other clients before the first use of a topic.
+
+        Clients are not listed among the machine's nodes, so a publisher and a subscriber might not find each other.
+        """
         if self._is_alone():
             await self._network._node_on_loop.peer_finder.meet_local_nodes()
         if self._must_meet_clients and request.op.rules.area == "topics":

@@ -227,7 +227,7 @@ def _either(first: float, second: float) -> float:
 
 # -- disks -------------------------------------------------------------------------------------------------------------
 
-# A disk writes a sector either completely or not at all.
+# Half of the torn writes keep a whole number of sectors. The others end at any byte.
 SECTOR_BYTES: Final = 512
 
 
@@ -388,7 +388,7 @@ class Disk:
             inode.apply(change)
         inode.unsynced.clear()
 
-    # -- steps ---------------------------------------------------------------------------------------------------------
+    # -- helpers -------------------------------------------------------------------------------------------------------
 
     def _begin_sync(self) -> None:
         self._spend(self.conditions.sync_s)
@@ -544,6 +544,7 @@ class Clock:
     def wall_ns(self, true_s: float) -> int:
         """The wall clock in ns. It is always within the millisecond that ``wall_ms`` rounds to."""
         exact_ms = (self.read(true_s) + self._wall_error_s) * 1000
+        # Map the rounding error, from -0.5 to 0.5 ms, to the nanoseconds within that millisecond.
         return self.wall_ms(true_s) * 1_000_000 + int((exact_ms - round(exact_ms) + 0.5) * 999_999)
 
     def drift(self, true_s: float, rate: float) -> None:

@@ -17,13 +17,15 @@ from typing import Any, Final
 from zmesh.base.interpreter.internals import argument_of_wait_for, call_of_to_thread
 from zmesh.base.process.tracebacks import OMISSION, is_user_file, text_of
 
-# A parent records its child's traceback as a note, so this must stay below ``replay.errors.MAX_VALUE_BYTES``.
+# A parent job records the traceback of a failed child job as a note of the exception. So this limit must stay below
+# that of a recorded attribute, ``replay.errors.MAX_VALUE_BYTES``.
 MAX_TRACEBACK_BYTES: Final = 12 * 1024
 # A job's history records at most this many frames of one exception.
 MAX_RECORDED_FRAMES: Final = 20
 # At most this many stacks are shown for a job that is stuck.
 MAX_STACKS: Final = 5
-# An exception may have an attribute with this name, which holds frames that continue its traceback.
+# An exception that was rebuilt from a job's history, or never raised, lacks the frames where the failure happened. An
+# attribute with this name holds them, and they are shown at the end of its traceback.
 INNER_FRAMES: Final = "__zmesh_inner_frames__"
 # Frames from these paths are *hidden*: they are left out of the tracebacks and stacks that a user sees.
 _HIDDEN_PATHS: Final = (
@@ -44,6 +46,7 @@ Frames = list[tuple[FrameType, int]]
 
 def truncate(text: str, max_bytes: int) -> str:
     """Limit a string's size in UTF-8 by cutting out its middle: both ends of a traceback matter."""
+    # Make a rough cut first, so that a huge string is not encoded as a whole.
     if len(text) > 2 * max_bytes:
         text = text[:max_bytes] + text[-max_bytes:]
     data = text.encode(errors="replace")

@@ -13,6 +13,7 @@ import msgspec
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.tracing import TraceHeaders
 
+# Batches are sorted by the number of their first message.
 FIRST: Final = attrgetter("first")
 # Unlike a generator, an iterator of this type knows how many items are left.
 LIST_ITERATOR: Final[type] = type(iter(list[None]()))
@@ -29,22 +30,28 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     """
 
     messages: Iterator[ReceivedMessage]
-    left: int  # This many messages have not been taken yet.
+    # The number of messages not taken yet. Iterating over ``messages`` does not update it, but ``count_left`` does.
+    left: int
     credit_window: CreditWindow
     reply_to: Outbox | None
     credit_bytes: int
     deadline: float | None  # The time is by the node's clock.
-    is_durable: bool = False  # A reader confirms such a message by asking for the next one.
+    is_durable: bool = False  # Whether these are durable messages, which the agent must confirm.
+
     # The messages come from the session ``origin``, in which they are numbered from ``first`` to below ``end``.
     origin: Origin | None = None
     first: int = 0
     end: int = 0
     priority: int = 1
-    is_buffered: bool = False  # The credit was given back, and the batch counts in ``BufferedBytes`` instead.
+
+    # Whether the sender has got its credit back although the messages still wait. Their memory then counts against the
+    # node's limit for buffered messages (``BufferedBytes``).
+    is_buffered: bool = False
     cancelled: dict[int, None] | None = None  # These requests were cancelled before their handler began.
     is_stream: bool = False  # The requests ask for streams.
     stream_state: dict[int, StreamState] | None = None  # The key is a request's number.
-    is_of_link: bool = False  # The credit belongs to a link, which all agents of this node share.
+    is_of_link: bool = False  # Whether ``credit_window`` is a link's, and so shared by all agents of this node.
+
     # These are the trace headers that all messages share. ``NO_TRACE`` means that they have none, ``OWN_TRACES`` that
     # each message has its own, and None that the headers are unknown.
     trace: TraceHeaders | None = None
@@ -80,11 +87,15 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))
 
     def rest(self) -> Batch:
-        """A batch with the remaining messages. Like this one it holds credit, or counts as buffered."""
+        """Return a batch with the remaining messages, for the backlog. A copy is enough: it shares the iterator."""
         return copy(self)
 
     def take_alone(self, message: ReceivedMessage) -> None:
-        """Make the next loop over ``messages`` yield only ``message``. Later loops get the remaining messages."""
+        """Make the next loop over ``messages`` yield only ``message``. Later loops get the remaining messages.
+
+        Tracing uses this to handle each message in its own span, although the mailbox always loops over a whole batch.
+        ``messages`` becomes a temporary generator, which puts the real iterator back as soon as that loop starts.
+        """
         remaining = self.messages
 
         def alone() -> Iterator[ReceivedMessage]:
@@ -94,7 +105,10 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         self.messages = alone()
 
     def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
-        """Make the next loop over ``messages``, and no later one, call ``prepare`` before it gets each message."""
+        """Make the next loop over ``messages``, and no later one, call ``prepare`` before it gets each message.
+
+        Tracing uses this to switch to each message's trace. The generator is temporary, as in ``take_alone``.
+        """
         remaining = self.messages
 
         def prepared() -> Iterator[ReceivedMessage]:
@@ -119,7 +133,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return dropped
 
     def count_left(self) -> int:
-        """Count the messages that are left, and keep them."""
+        """Update and return ``left``, without consuming the messages."""
         if type(self.messages) is not LIST_ITERATOR:
             self.messages = iter(list(self.messages))
         self.left = length_hint(self.messages)

@@ -20,10 +20,15 @@ from zmesh.messaging.routes.router import Destination, Router
 
 
 class CyclicSender:
-    """Puts messages into mailboxes that are already full, within the limits of ``CycleLimiter`` and of link credit."""
+    """Puts messages into mailboxes that are already full, within the limits of ``CycleLimiter`` and of link credit.
+
+    In all methods, ``sender`` is the mailbox of the agent whose handler is sending. The limiter's ``admit`` decides
+    whether one more message may pile up. Its ``graph`` records which handlers wait for which agents, to find deadlocks.
+    """
 
     def __init__(self, plane: DataPlane, router: Router, limiter: CycleLimiter) -> None:
         self._plane = plane
+        # Messages to agents of this node pass through this outbox.
         self._local = plane.local
         self._mailboxes = plane.mailboxes
         self._router = router
@@ -42,11 +47,16 @@ class CyclicSender:
         """Whether the agent could handle no message while the caller waits."""
         if sender.has_spare_slot:
             return False
-        await asyncio.sleep(0)  # A handler gets its task when it first suspends.
+        # All concurrency slots are taken, so the agent is blocked if a handler waits for the calling task. The graph
+        # can tell that only from tasks, and a handler gets its task when it first suspends. So suspend once.
+        await asyncio.sleep(0)
         return self._limiter.graph.is_caller_awaited()
 
     async def send_locally(self, sender: Mailbox, route: Route, payload: bytes, label: Label | None = None) -> int:
-        """Append a message for an agent of this node, and return its number. Raises ``MailboxFull``."""
+        """Append a message for an agent of this node, and return its number. Raises ``MailboxFull``.
+
+        ``label`` has the id and the timestamp that the user gave the message, if any.
+        """
         receiver = self._mailboxes[route.to_agent]
         backlog_bytes = partial(self._unfinished_bytes, receiver)
         await self._limiter.admit(sender, f"agent {route.to_agent}", backlog_bytes, partial(_receivers_of, route))
@@ -58,7 +68,8 @@ class CyclicSender:
     def _unfinished_bytes(self, mailbox: Mailbox) -> int:
         """Estimate the memory of an agent's unfinished messages, including those that are not delivered yet."""
         size = mailbox.backlog.queued_bytes + mailbox.running_bytes + self._local.pending_bytes
-        return size + (mailbox.backlog.load + self._local.unacknowledged) * MESSAGE_OVERHEAD_BYTES
+        message_count = mailbox.backlog.load + self._local.unacknowledged
+        return size + message_count * MESSAGE_OVERHEAD_BYTES
 
     async def send_to_sibling(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
         """Append a message for another agent of the sender's capability. Raises ``MailboxFull`` or ``PeerLost``."""
@@ -73,17 +84,18 @@ class CyclicSender:
         clock = self._plane.runtime.clock
         began_at = clock()
 
-        def may_be_awaited() -> bool:
+        def has_blocked_senders() -> bool:
             return bool(sender.backlog.held)
 
         def is_deadlocked() -> bool:
             return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)
 
-        # Respect the sibling's full mailbox only while the sender's own mailbox makes nobody wait. Otherwise, the two
-        # agents might be waiting for each other.
-        if not may_be_awaited():
+        # First wait for room in the sibling's mailbox, as any sender does. But stop waiting as soon as others are
+        # waiting for room in this agent's mailbox: the sibling may be one of them, and neither would ever continue.
+        if not has_blocked_senders():
             entering = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            await wait_unless(entering, may_be_awaited)
+            await wait_unless(entering, has_blocked_senders)
+        # Then wait for the link's credit. ``wait_unless`` gives up, and returns None, once its condition is true.
         number = await wait_unless(outbox.append_with_credit(route, payload), is_deadlocked)
         if number is None:
             problem = f"the buffers of node {outbox.origin.node_id} are full"

@@ -112,6 +112,10 @@ class Requester:
 
     ``ask`` sends a request to a given agent, and waits for the reply. ``ask_any`` first chooses an agent by capability,
     and waits for a concurrency slot if necessary. After a failure, it tries another agent if a retry is safe.
+
+    To *open* a request is to send it, and to register it in ``requests``, where it awaits its reply. A request is
+    *followed* if its caller also wants progress reports, keepalives or stream items. A ``Route`` holds the header
+    fields that similar requests share, and the ``Outbox`` that queues them for the receiver's node.
     """
 
     def __init__(
@@ -140,6 +144,7 @@ class Requester:
         self.until_known = until_known
         self._tracing = plane.runtime.tracing
         self._full_mailboxes = plane.dispatcher.full_mailboxes
+        # ``peers.is_synced`` is false while a node that has just started is still learning about the others.
         self._peers = peers
         self._check_open = check_open
         self._outbox_to = outbox_to
@@ -168,6 +173,7 @@ class Requester:
         has_failed = None
         if on_progress is not None or settings.idle_s < inf:
             followed = FollowedRequest(self.requests.clock() + timeout_s, settings.idle_s, on_progress, None, timeout_s)
+        # A *probe* is the trial request to an agent whose circuit breaker is open.
         was_probe = chosen is not None and self.router.begin(chosen)
         try:
             request = self.open_at_once(to, data, settings, timeout_s, followed)
@@ -229,6 +235,8 @@ class Requester:
         route = self._route(to, settings, timeout_s)
         outbox = route.outbox
         if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
+            # A resumed stream starts at ``offset``. ``requests.begin`` limits the wait to ``wait_s``. Its result is a
+            # record number if the request was large, and so has already been sent in chunks.
             offset = None if followed is None else followed.offset
             number = await requests.begin(route, self._wait_for_room(route, data, offset), wait_s)
         request = requests.expect(route, timeout_s, followed, requests.clock() - began)

@@ -2,6 +2,9 @@
 
 The authority signs the policy, and ``AccessControl`` decides by it. Nodes of earlier versions enforce no policy, which
 their records show.
+
+Besides the *enforced* policy, there may be an *observed* one for a dry run: nodes only count what it would decide
+differently. A ``Refusal`` counts how often one node was denied one action.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class MeshPolicy:
         self._order: PolicyOrder | None = None
         # The texts of the enforced policy and of the observed one.
         self._texts = b"", b""
-        # A checksum of the order's text.
+        # Nodes compare this checksum to tell whether they have the same order. It covers the text and ``is_observed``.
         self._digest = 0
         # While a large order is being parsed, this field holds the newest order that has arrived.
         self._to_parse: PolicyOrder | None = None
@@ -122,6 +125,7 @@ class MeshPolicy:
             self._to_parse = order
         elif _is_large(order):
             self._to_parse = order
+            # The old policy is outdated, so admit no further nodes until the new one is installed.
             self._access.await_policy({record.node_id for record in self._registry.records_up()})
             self._runtime.tasks.spawn(self._parse_newest(), "reading the policy")
         else:
@@ -201,6 +205,7 @@ class MeshPolicy:
         if policy is None:
             raise UsageError("there is no access policy, so every node is allowed to do everything")
         sentence = parse_sentence(question, policy)
+        # If the subject is a node of the mesh, and no name that the policy defines, judge it as that node.
         is_present = sentence.who not in policy.parties and sentence.who in self._registry.names()
         return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_present else None)
 
@@ -265,6 +270,7 @@ class MeshPolicy:
         order = self._order
         asker = reply_to.origin.node_id
         is_administrator = order is not None and self._administers(asker, order)
+        # ``wants_history`` asks for the numbers of past policies, and ``wanted`` for the policy with that number.
         asks_for_history = request.wants_history or request.wanted
         if asks_for_history and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
             self._runtime.tasks.spawn(self._send_history(reply_to, request))
@@ -395,7 +401,11 @@ def _short_description(refusal: Refusal) -> str:
 
 
 def own_history(rulings: Rulings) -> dict[int, PolicyOrder]:
-    """The orders of this machine's history by number, without discarded ones that are no longer in force. Blocks."""
+    """The orders of this machine's history by number, without discarded ones that are no longer in force. Blocks.
+
+    A *delegate* is a machine that the root CA allows to sign policies. Its policy is *discarded* if the root CA had not
+    received it when the delegation ended. The ``book``, a copy of the rulings, tells that.
+    """
     book = rulings.book()
     kept = (policy for policy in rulings.past_policies() if policy == rulings.policy or not is_discarded(policy, book))
     return {policy.order.number: policy.order for policy in kept}

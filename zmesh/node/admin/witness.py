@@ -1,7 +1,11 @@
 """Nodes countersign each other's audit logs, and remember their signatures (docs/spec/03-data-plane.md).
 
-The signatures let other machines notice if somebody truncates or rewrites a log. In this module, a *proof* is the
-signed, serialized form of a checkpoint or a reset.
+The signatures let other machines notice if somebody truncates or rewrites a log. A ``LogEnd`` names a log by its
+id, with the number and hash of its last entry. A *checkpoint* is such an end that another node has signed. A *reset* is
+an administrator's decision to replace a damaged log. A *proof* is the signed, serialized form of either.
+
+The nodes of a machine share one log. One has the machine's name, such as "web", and the names of the others begin with
+"web/". Nodes whose record lacks ``has_policies`` run an earlier version of zmesh, and cannot be witnesses.
 """
 
 from __future__ import annotations
@@ -165,9 +169,10 @@ class Witness:
         the machine's current log.
         """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
-        own = await self._own_reset()
-        proof = b"" if own is None else own.proof
-        ended = () if own is None else own.reset.ended
+        # Send this machine's reset along, so that a witness that has missed it forgets the logs that it ended.
+        own_reset = await self._own_reset()
+        proof = b"" if own_reset is None else own_reset.proof
+        ended = () if own_reset is None else own_reset.reset.ended
         reports = await query_each(
             lambda name: self._ask(name, lambda ticket: AskCheckpoints(ticket, node_id, proof)),
             names,
@@ -176,7 +181,8 @@ class Witness:
         )
         found = []
         for report in filter(None, reports):
-            # Earlier versions, whose ``refusal`` is None, know no resets, and so still report logs that have ended.
+            # A witness that has processed the reset sets ``refusal`` to a string. Earlier versions ignore the reset, so
+            # their checkpoints of ended logs are dropped here.
             knows_resets = report.refusal is not None
             for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log):
                 if knows_resets or checkpoint.log not in ended:
@@ -184,14 +190,18 @@ class Witness:
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
     async def own_logs_of(self, machine: str) -> list[str]:
-        """The logs of that machine which this node has signed."""
+        """Return the ids of that machine's logs for which this node itself is a witness."""
         if self._files is None:
             return []
         logs = await self._load_signed_logs(self._files)
         return logs.logs_of(machine)
 
     async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
-        """Notify a node of the reset of a log. Returns None if it has accepted that."""
+        """Notify a node of the reset of a log. Returns None if it has accepted that.
+
+        A reset has no message of its own: it travels in the field ``beginning`` of an ``AskCheckpoints``. The answer's
+        ``refusal`` is "" for success, the reason for a refusal, or None from a version that ignores that field.
+        """
         machine = signed.reset.machine
         report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
         if report is None:
@@ -205,6 +215,7 @@ class Witness:
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
     async def _own_reset(self) -> SignedLogReset | None:
+        """Return the reset with which this machine's current log began, if any."""
         identity = self._home.identity
         # A client may lack the key. A node reports such an error when it writes to the log.
         with suppress(KeystoreError):
@@ -235,7 +246,10 @@ class Witness:
     async def _ask(
         self, node_id: str, question: Callable[[int], ControlMessage], timeout_s: float = ANSWER_S
     ) -> CheckpointReport | None:
-        """Send a request to a witness. Return None if it does not answer."""
+        """Send a request to a witness. Return None if it does not answer.
+
+        ``question`` builds the request from a *ticket*, the number that matches the answer to it.
+        """
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(timeout_s)):
                 return await self._rpc.call(node_id, question, CheckpointReport)
@@ -291,8 +305,8 @@ class Witness:
                 return ""
             await self._check_right(signed)
             # If the signer itself sends a reset of this machine's log, it asks this node to carry the reset out.
-            is_order = reset.machine == machine_of(identity.node_id) and sender == reset.by
-            if is_order and await in_thread(files.log_id) != reset.log:
+            must_reset_own_log = reset.machine == machine_of(identity.node_id) and sender == reset.by
+            if must_reset_own_log and await in_thread(files.log_id) != reset.log:
                 await self._reset_log(signed)
             await self.accept(signed)
         except NetworkError as error:
@@ -325,7 +339,8 @@ class Witness:
             for node_id in logs.end(signed.reset):
                 self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
                 self._signed_at.pop(node_id, None)
-        entry = signed.entry(0, "as a witness")
+        # The time is a placeholder, because ``_write_entry`` sets it.
+        entry = signed.entry(at_ms=0, detail="as a witness")
         self._write_entry(
             entry.event,
             entry.who,
@@ -460,14 +475,14 @@ class SignedLogs:
         begin with "web/".
         """
         own: list[_Countersignature] = []
-        further: list[_Countersignature] = []
+        of_other_nodes: list[_Countersignature] = []
         for name, signatures in self._logs.items():
             if name.node_id == node_id and name.fingerprint == fingerprint:
                 own += signatures
             elif name.node_id.startswith(f"{node_id}/"):
-                further += signatures
-        further.sort(key=lambda signature: signature.checkpoint.at_ms)
-        chosen = own + further[-MAX_SIGNED:]
+                of_other_nodes += signatures
+        of_other_nodes.sort(key=lambda signature: signature.checkpoint.at_ms)
+        chosen = own + of_other_nodes[-MAX_SIGNED:]
         found = [signature.proof for signature in chosen[-MAX_CHECKPOINTS:]]
         while sum(map(len, found)) > ANSWER_BYTES:
             del found[0]
@@ -477,8 +492,8 @@ class SignedLogs:
         """Return an earlier signature that shows that the log was truncated, rewritten or replaced, or None."""
         if same_log := self._logs.get(_LogName(node_id, fingerprint, end.log)):
             checkpoint, proof = same_log[-1]
-            is_other = checkpoint.number == end.number and checkpoint.hash != end.hash
-            if checkpoint.number > end.number or is_other:
+            is_rewritten = checkpoint.number == end.number and checkpoint.hash != end.hash
+            if checkpoint.number > end.number or is_rewritten:
                 return checkpoint, proof
             return None
         # The log is new to this node. If the same node has had another log, that one was replaced.
@@ -523,6 +538,8 @@ def _read_signed_logs(files: AuditFiles, mesh_id: str, authority_public: bytes) 
                     checkpoint = read_checkpoint(entry.proof, mesh_id, authority_public)
                     logs.add(entry.key, checkpoint, entry.proof, is_ephemeral=entry.detail == EPHEMERAL)
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
+                    # A node wrote this entry as the witness of a reset. The entry that begins a new log has the same
+                    # event, but names no node.
                     logs.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
                 logger.warning(

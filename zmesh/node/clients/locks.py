@@ -41,6 +41,9 @@ class LockOperations:
 
     If this node shuts down instead, the holder may still be working. The request ends, but the lease stays, and the
     client asks the next node to renew it. A crash has the same effect.
+
+    As for other operations of clients, ``items`` serves streaming requests, and ``perform`` those with one reply. Here
+    the first acquires, and the second releases. ``request.function`` holds the lock's name.
     """
 
     def __init__(self, _network: AgentNetwork, reference: NodeReference) -> None:

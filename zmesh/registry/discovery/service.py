@@ -171,10 +171,21 @@ class Discovery:
         delays_mdns: bool = False,
         is_ephemeral: bool = False,
     ) -> None:
-        """``own`` is this node's announcement. With ``registers``, it is entered into the catalogs among ``discover``.
+        """Create the discovery methods. ``Candidates`` explains ``dial``, ``forget`` and ``members``.
 
-        ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
-        mDNS announces an ephemeral machine like a client, so that nobody keeps dialling it after it has vanished.
+        Args:
+            own: What this node publishes about itself. Its *pairing port* accepts requests to join the mesh.
+            listening: This node's addresses. ``hosts()`` are the main ones, ``more()`` the further ones of a node
+                with a port mapping, and ``on_link()`` those for the local network.
+            addresses: The bootstrap addresses, all of which are dialled.
+            discover: The addresses of DNS names and of *catalogs* (Consul or etcd) that list nodes.
+            registers: Whether this node enters itself into those catalogs.
+            hosts_changed: Is called with the new ``hosts()`` and ``more()``.
+            is_alone: Tells whether no other machine has joined this mesh.
+            nearby: Is called for each discovered node of another mesh.
+            least_wait_s: The minimum for timeouts.
+            delays_mdns: Whether mDNS starts only after ``MDNS_DELAY_S``.
+            is_ephemeral: If true, mDNS announces the node like a client, so nobody keeps dialling it once it is gone.
         """
         self._own = own
         self._is_client = is_ephemeral or not registers
@@ -204,7 +215,8 @@ class Discovery:
         self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=method_name, reason=reason)
 
     def _make_mdns(self) -> MdnsDiscovery:
-        # The module is slow to import, and not every node needs it.
+        # The module is slow to import, and not every node needs it. ``load`` imports it faster, with the garbage
+        # collector off. The statement after it only binds the name.
         load("zmesh.registry.discovery.mdns")
         from zmesh.registry.discovery.mdns import MdnsDiscovery
 

@@ -47,6 +47,7 @@ class ObjectKind(enum.Enum):
 
 @lru_cache(CACHED_CLASSES)
 def _kind_of_class(cls: Any) -> ObjectKind:
+    # If NumPy is not imported, no array exists, and ``bytearray`` is a harmless placeholder.
     numpy_array = getattr(sys.modules.get("numpy"), "ndarray", bytearray)
     for bases, kind in (
         ((*SCALARS, frozenset, enum.Enum), ObjectKind.IMMUTABLE),
@@ -120,6 +121,7 @@ def contents_of(value: Any) -> Contents:
         return dict.fromkeys(value)
     if kind is ObjectKind.BUFFER:
         data = value.tobytes() if _is_array(value) else bytes(value)
+        # The first item has an array's type and shape. The chunks follow.
         return [_layout(value), *(data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))]
 
     # The contents of an instance are its ``__dict__`` and its slots, without the values of cached properties.
@@ -200,6 +202,9 @@ class ContentsCheckpoint:
     Instead of a deep copy, the checkpoint keeps a shallow copy of each mutable object. So it can tell which objects
     have changed, restore them in place, or build a copy of a value as it was. ``only`` limits it to the objects with
     these ids.
+
+    A job may call a step, and change the arguments before the step starts. The step then gets copies from
+    ``as_it_was``, and ``merge_copies`` later applies the step's own changes to the originals.
     """
 
     def __init__(self, values: Iterable[Any], only: set[int] | None = None) -> None:

@@ -2,6 +2,14 @@
 
 ``StrongService`` creates one object for each of these, and calls them on the event loop's thread. A *member* is a
 replica, which any node of its machine may run (see ``placement``). The rules for choosing members are in ``voters``.
+
+A member is a *voter*, or a *learner* that only receives the log. The classes share these collaborators:
+
+- ``ReplicaHost`` runs this node's replicas. Its ``member`` names the main one, and ``host_of`` maps any member's name
+  to the node that runs it.
+- ``QuorumMonitor`` tracks which members are up. Its ``known`` lists the voters, or else the members, and is empty if
+  this node has never heard of a store.
+- A node's *record* is what it announces about itself to the mesh. The *placement* is derived from all records.
 """
 
 from __future__ import annotations
@@ -91,7 +99,9 @@ class Announce(Protocol):
 class GroupFounder:
     """Creates the Raft group when the store is first used, or asks another node to.
 
-    Only the node where the mesh was founded may create the group. If that node is gone, it is reported as absent.
+    Only the nodes of the machine that created the mesh may *found*, or bootstrap, the group. They announce the role
+    ``FOUNDER``, and have the function ``settings.founder``. It returns the group's id and the name of *the* founder:
+    the first node that called it. So two nodes cannot found two groups. A founder that is gone is reported as absent.
     """
 
     def __init__(
@@ -110,6 +120,7 @@ class GroupFounder:
         self._host = host
         self._registry = registry
         self._quorum_monitor = quorum_monitor
+        # The callback tells whether this node has met the nodes that it expects, or has waited long enough for them.
         self._has_met = has_met
         self._send = send
         self._clock = clock
@@ -157,10 +168,14 @@ class GroupFounder:
         elif known := self._quorum_monitor.known:
             self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
-    async def _bootstrap_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
-        """Create the group if this node is its founder. If the founder is gone, answer with its name."""
+    async def _bootstrap_group(self, read_founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
+        """Create the group if this node is its founder. If the founder is gone, answer with its name.
+
+        A node that has just started needs up to ``MEETING_S`` to meet the others, and reports no absence until then.
+        """
         try:
-            group_id, name = await in_thread(founder)
+            group_id, name = await in_thread(read_founder)
+            # Lock the founder's replica. The result is None if this node must not create the group.
             hosted = self._host.take_to_found(name)
         except KeystoreError as error:
             reason = f"this node cannot hold the Raft store: {error}"
@@ -194,7 +209,11 @@ class GroupFounder:
 
 
 class MemberSelector:
-    """Tracks the nodes that could be members. On the leader, it makes the changes that ``VoterPlanner`` proposes."""
+    """Tracks the nodes that could be members. On the leader, it makes the changes that ``VoterPlanner`` proposes.
+
+    An operator may choose among all ``candidates``, while the leader considers only the ``available`` nodes. Those
+    other than this node are its ``successors``. The ``trusted_successors`` also exclude nodes that may be short-lived.
+    """
 
     def __init__(
         self,
@@ -217,7 +236,8 @@ class MemberSelector:
         self._access = access
         self._clock = clock
         self._incidents = incidents
-        # This is the plan that this node has last read from the store.
+        # A ``VoterPlan`` is the planner's stored input: the past voters, and the nodes that an operator has added or
+        # removed. This one was last read from the store.
         self._voter_plan = VoterPlan()
         self._available_nodes: list[AvailableNode] = []
         # The list above is a cache, which was computed from these inputs and this version of the placement.
@@ -239,6 +259,7 @@ class MemberSelector:
         replica = self._host.replica
         members = replica.status().configuration.members if replica is not None else ()
         voters = self._quorum_monitor.voters
+        # The *involved* nodes are those that announce a replica, the voters or a Raft group.
         inputs = list(placement.involved.values()), voters, members, self._voter_plan
         is_due = len(placement.nodes) <= SHORTLIST or self._clock() >= self._shortlisted_at + SHORTLIST_S
         # A change of the group refreshes the cache at once. Any other change of the mesh waits until a refresh is due.
@@ -284,13 +305,13 @@ class MemberSelector:
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
         count, name = self._planner.requested_count
         record = self._placement.current.nodes.get(self._own)
-        own = record.voter_count if record is not None else 0
+        own_count = record.voter_count if record is not None else 0
         # A count of 0 means that this node has no such setting.
-        if own in (0, count) or not self._quorum_monitor.is_up(name):
+        if own_count in (0, count) or not self._quorum_monitor.is_up(name):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
             reason = (
-                f"this node is configured for {own} Raft voters, but {name} for {count}, and that setting takes "
+                f"this node is configured for {own_count} Raft voters, but {name} for {count}, and that setting takes "
                 "precedence: give all nodes the same voter count"
             )
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
@@ -356,6 +377,7 @@ class ReplicaAnnouncer:
         """Announce the voters of the group that this node leads, so that all nodes can tell when one is missing."""
         voters: tuple[str, ...] = ()
         if led is not None:
+            # While the voters are changing, ``outgoing`` has the old ones, which stay announced until the end.
             voters = led.outgoing or led.voters
         # Earlier versions would consider a voter missing if no node has its name.
         if self._host.placement.has_earlier_versions:
@@ -410,6 +432,9 @@ class GroupDeparture:
 
         If no other node of this machine takes over, and the remaining voters would be no majority, the member first
         gives up its vote.
+
+        The *electorate* is all voters, both old and new during a change. *Siblings* are other nodes that use the same
+        zmesh home directory, and an *heir* is one that could take over the replica.
         """
         replica = self._host.replica
         member = self._host.member

@@ -2,6 +2,8 @@
 
 A model is a state and a ``step`` function. The state of a register, for example, is its value. ``Put("x", 1)`` changes
 it to 1, and a ``Get("x")`` that has returned 2 is then ``IMPOSSIBLE``.
+
+An operation whose client got no answer has the result ``UNKNOWN``.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ class RegisterModel(Model):
             case Get():
                 return state if result is UNKNOWN or result == state else IMPOSSIBLE
             case Delete():
+                # A deletion may report whether the key existed. If it does, the report must be right.
                 existed = state is not None
                 return None if result in (UNKNOWN, None, existed) else IMPOSSIBLE
             case CompareAndSet():

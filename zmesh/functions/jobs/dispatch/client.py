@@ -29,8 +29,9 @@ class DispatchClient:
     def __init__(
         self, name: str, context: WorkerContext, channel: DispatchChannel, may_claim: Callable[[], bool]
     ) -> None:
-        # ``Demand`` explains these two sets of job ids. Call ``ask_soon`` after changing either. ``dropped`` maps each
-        # job to the revision of its offer or claim.
+        # Each demand reports these two sets of job ids, so call ``ask_soon`` after changing either. A *deferred* job
+        # still has an earlier attempt running on this node. A *dropped* job is one that the worker may have claimed,
+        # but does not run. It maps to the revision of its offer or claim.
         self.deferred: dict[str, None] = {}
         self.dropped: dict[str, int] = {}
         # This is the dispatcher's latest message in the current session.
@@ -52,7 +53,7 @@ class DispatchClient:
         self._dispatcher = ""
         # These are the numbers of the current session and of the latest demand.
         self._session = 0
-        self._demands = 0
+        self._demand_number = 0
         # These count the offers received and allowed in the current session. Their difference is the credit.
         self._offer_count = 0
         self._limit = 0
@@ -88,12 +89,12 @@ class DispatchClient:
         self._is_ask_scheduled = False
         if not self._dispatcher:
             return
-        self._demands += 1
+        self._demand_number += 1
         credit = self._slots.free + self._reserved_slots if self._may_claim() else 0
         self._limit = self._offer_count + credit
         deferred = tuple(self.deferred)
         dropped = tuple(self.dropped)
-        demand = Demand(self._session, self._demands, self._limit, self._returned, deferred, dropped)
+        demand = Demand(self._session, self._demand_number, self._limit, self._returned, deferred, dropped)
         self._returned = {}
 
         self.replied.clear()
@@ -117,7 +118,8 @@ class DispatchClient:
             self.replied_at = self._loop.time()
         self.latest = supply
         self._offer_count += len(supply.offers)
-        if supply.demand == self._demands:
+        if supply.demand == self._demand_number:
+            # The dispatcher repeats the latest demand's limit, or lowers it if an offer has expired.
             self._limit = supply.limit
         return True
 
@@ -156,6 +158,7 @@ class DispatchClient:
             self._reserved_slots = 1
             try:
                 self.ask()
+                # If the dispatcher has gone meanwhile, ``ask`` has sent nothing.
                 if self.asked.is_set():
                     with suppress(TimeoutError):
                         async with asyncio.timeout(RESERVATION_S):

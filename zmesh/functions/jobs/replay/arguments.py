@@ -72,6 +72,7 @@ def decode_job_arguments(signature: Signature, payload: bytes, stored: bytes | N
     defaults = FilledDefaults() if has_no_defaults else _find_filled_defaults(signature, payload, values)
     defaults.set_orders = set_orders
     data = msgspec.msgpack.encode(defaults)
+    # Defaults beyond the size limit of a job's values cannot be stored, so the next attempt fills them in again.
     is_already_stored = defaults == earlier
     if is_already_stored or len(data) > MAX_VALUE_BYTES:
         return Arguments(values)
@@ -130,7 +131,7 @@ def _find_filled_defaults(signature: Signature, payload: bytes, values: dict[str
 
     if completed:
         # The signature decodes only a full set of arguments, so the others must be stored too. They are never restored
-        # from this copy, so a short stub can replace each large string.
+        # from this copy, so a short stub replaces each string that exceeds one value of the store (``VALUE_BYTES``).
         texts = {name: value for name, value in values.items() if name in sent and type(value) in (str, bytes)}
         stubs = {name: text[:KIB] for name, text in texts.items() if len(text) > VALUE_BYTES}
         with suppress(Mismatch, InvalidArguments, TypeError):

@@ -62,10 +62,12 @@ class WorkerSupervisor:
         self._clock_watcher = ClockWatcher(self._runtime)
         # This field is set when the node's grace period begins.
         self._shutdown_grace_s: float | None = None
-        # The loggers of jobs did not exist yet when the node was created.
+        # Make the loggers of jobs escape their records too. They did not exist yet when the node did that for the rest.
         escape_logs()
         self._runtime.access.on_policy.append(self.nodes_changed)
+        # Registering returns whether the node is already draining.
         self._is_draining = add_drainable(node.coordination, self)
+        # The caller may be a handler, whose deadline these long-lived tasks must not inherit.
         with without_deadline():
             self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
             self._runtime.tasks.supervise("job clock watcher", self._clock_watcher.run)
@@ -116,7 +118,7 @@ class WorkerSupervisor:
                 if worker not in self._hand_overs:
                     worker.close()
             waited_s = await context.store.strong.wait_after_refusal(waited_s)
-            # Close the worker again to retry revoking its lease, which the store has also refused.
+            # Closing revokes the worker's lease. The store may have refused that too, so try again after the backoff.
             worker.close()
 
     def _is_healthy(self, agent_id: int) -> bool:
@@ -200,6 +202,7 @@ class WorkerSupervisor:
         finally:
             for worker in workers:
                 worker.close()
+            # Cancel the jobs from a separate task, which can be left behind if a job ignores its cancellation.
             closing = Tasks(self._runtime.incidents).spawn(self._tasks.close())
         for _ in range(CLEANUP_WAITS):
             await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CLEANUP_S) / CLEANUP_WAITS)

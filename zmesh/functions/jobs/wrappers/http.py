@@ -39,7 +39,8 @@ END_OF_BODY_S: Final = 0.1
 ERROR_EVENT: Final = re.compile(rb"\nevent: ?error\r?\n|:message-type\x07\x00(\x09exception|\x05error)")
 # This recorded header has the encrypted parts of a response. The client never sees it.
 ENCRYPTED_HEADER: Final = b"zmesh-encrypted"
-# A server could send that header too, and its value must not be taken for zmesh's own.
+# Cookies may be credentials. A server could also send ``ENCRYPTED_HEADER`` itself, and a replay would then try to
+# decrypt the server's value. So both headers are always moved into the encrypted part.
 ALWAYS_ENCRYPTED: Final = (b"set-cookie", ENCRYPTED_HEADER)
 T = TypeVar("T")
 Headers = list[tuple[bytes, bytes]]
@@ -100,6 +101,7 @@ class _StepTransport:
         if caller is None:
             return await self._transport.handle_async_request(request)
         await request.aread()
+        # The job's attempt collects the credentials that it sees, so that it can mask them in logs and errors.
         caller.scope.attempt.credentials.note_request(request)
 
         # The response must come from the same library as the request: httpx or httpx2.
@@ -158,7 +160,7 @@ class FailedResponse(LargeError):
 
     It is an exception so that the step counts as failed, and a retry of the job sends the request again.
 
-    Its arguments are the fields of a ``RecordedResponse``. The name of this class is stored.
+    Its arguments are the fields of a ``RecordedResponse``. Job histories store this class's name, so keep it.
     """
 
     def __str__(self) -> str:
@@ -309,6 +311,8 @@ class _ResponseStream:
             # The replayed ``FailedResponse`` lacks a part, such as a body that was too large to record.
             self._error = error
         except Refused as error:
+            # The replay cannot continue. Blocking the attempt cancels the job's function, so the client's read ends as
+            # cancelled too.
             self._attempt.lifecycle.block(f"cannot decrypt the response of {self._request.url.host}: {error}")
             self._error = asyncio.CancelledError()
         self._for_client.put_nowait(None)
@@ -336,8 +340,9 @@ class _ResponseStream:
             self._task.cancel()
             return
         self._stop_reading(0)
-        # The client raises its own exception for a failed response. Copy the step's position in the history to that
-        # exception and to the request, so that ``Recorder.rewind`` knows which step a retry must repeat.
+        # The client raises its own exception for a failed response. The attribute ``SEEN_AT`` of the step's failure
+        # holds its position in the job's history. Copy it to the client's exception and to the request, so that a retry
+        # of the job knows which step to repeat (``Recorder.rewind``).
         reader_error = sys.exception()
         try:
             await self._task

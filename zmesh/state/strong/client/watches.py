@@ -26,9 +26,11 @@ BACKLOG: Final = 65_536
 BACKLOG_BYTES: Final = 64 * 1024 * 1024
 WATCH_RETRY_S: Final = 0.2
 # A member has this long for its first answer to a watch, which may hold many changes.
-CONFIRMATION: Final = Backoff(3.0, 60.0)
+CONFIRMATION_TIMEOUT: Final = Backoff(3.0, 60.0)
 
 
+# A ``Check`` raises ``Refused`` if the policy forbids a transaction. A watch is checked as a transaction that has no
+# conditions, and only reads the watched keys.
 Check = Callable[[Txn], None]
 
 
@@ -36,11 +38,48 @@ def nothing_refused(_txn: Txn) -> None:
     """The ``Check`` of a mesh without a policy."""
 
 
+class _Watch:
+    """One watch: the member that serves it, how far it has got, and the changes that wait for its reader."""
+
+    def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
+        self.number = number
+        self.prefers_leader = prefers_leader
+        # This leader was asked, and is not preferred again until some member has accepted the watch.
+        self.tried_leader = ""
+        self.watched = watched
+        # These members sent changes while another member was serving the watch, so the changes were dropped. The watch
+        # needs a new number before it can return to one of them.
+        self.ignored: tuple[str, ...] = ()
+        # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
+        self.searched: set[str] = set()
+        # This is the first revision that has not arrived.
+        self.since = since
+        # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
+        self.node_id = ""
+        self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
+        # These two count the changes that have arrived, but that the reader has not taken yet.
+        self.waiting = 0
+        self.waiting_bytes = 0
+        # If this is true, the watch pauses instead of failing while the policy forbids it.
+        self.may_pause = False
+        self.is_paused = False
+        # This is true until the watch is first sent to a member.
+        self.is_new = True
+        # The next member has this long to confirm the watch.
+        self.attempt_s = CONFIRMATION_TIMEOUT.first_s
+
+
 class WatchClient:
     """The watches of this node on strong keys. If the member that serves a watch is lost, another one continues it.
 
     Followers learn of a commit some milliseconds after the leader, so a watch can prefer the leader, and move with the
     leadership. If the leader fails to serve the watch, the watch stays at another member until there is a new leader.
+
+    ``_begin`` sends a watch to a member, at first and whenever the watch has to move. It moves if its member:
+
+    - is lost, or ends the watch.
+    - does not *confirm* the watch with a first answer within ``attempt_s``. The next member gets more time.
+    - has already discarded the wanted changes. The watch then tries each member, and lists them in ``searched``.
     """
 
     def __init__(
@@ -81,13 +120,18 @@ class WatchClient:
     async def watch(
         self, watched: Read, since: int, *, may_pause: bool = False, prefers_leader: bool = False
     ) -> AsyncGenerator[list[KeyValue], None]:
-        """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow."""
+        """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow.
+
+        With ``may_pause``, an open watch that a new policy forbids waits until it is allowed again, instead of raising
+        ``Refused``. With ``prefers_leader``, the Raft leader serves the watch if it can.
+        """
         self._thread.check()
         if self._closed is not None:
             raise type(self._closed)(*self._closed.args)
         watch = _Watch(next(self._numbers), watched, since, prefers_leader)
         self._watches[watch.number] = watch
         self._begin(watch.number)
+        # The flag is set only after ``_begin``, so that a watch that is forbidden from the start fails.
         watch.may_pause = may_pause
         try:
             while True:
@@ -175,6 +219,7 @@ class WatchClient:
         The newest claim wins, because a stalled former leader does not withdraw its claim.
         """
         before = self._leader
+        # Keep the remaining claims in their old order, and append the new ones.
         self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
         leader = self._leader
         if not leader or leader == before:
@@ -217,7 +262,7 @@ class WatchClient:
                     watch.ignored += (node_id,)
             return
         self._unconfirmed.pop(message.watch, None)
-        watch.attempt_s = CONFIRMATION.first_s
+        watch.attempt_s = CONFIRMATION_TIMEOUT.first_s
         if isinstance(message, WatchBroken):
             self._handle_broken_watch(message, watch)
             return
@@ -296,7 +341,7 @@ class WatchClient:
                 del self._unconfirmed[number]
                 silent = self._watches.get(number)
                 if silent is not None and silent.node_id:
-                    silent.attempt_s = CONFIRMATION.longer(silent.attempt_s)
+                    silent.attempt_s = CONFIRMATION_TIMEOUT.longer(silent.attempt_s)
                     self._begin(number, silent.node_id)
         return bool(self._unconfirmed)
 
@@ -308,34 +353,3 @@ class WatchClient:
         self._rights_changed.set()
         for watch in watches.values():
             watch.changes.put_nowait(error)
-
-
-class _Watch:
-    """One watch: the member that serves it, how far it has got, and the changes that wait for its reader."""
-
-    def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
-        self.number = number
-        self.prefers_leader = prefers_leader
-        # This leader was asked, and is not preferred again until some member has accepted the watch.
-        self.tried_leader = ""
-        self.watched = watched
-        # These members sent changes while another member was serving the watch, so the changes were dropped. The watch
-        # needs a new number before it can return to one of them.
-        self.ignored: tuple[str, ...] = ()
-        # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
-        self.searched: set[str] = set()
-        # This is the first revision that has not arrived.
-        self.since = since
-        # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
-        self.node_id = ""
-        self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
-        # These two count the changes that have arrived, but that the reader has not taken yet.
-        self.waiting = 0
-        self.waiting_bytes = 0
-        # If this is true, the watch pauses instead of failing while the policy forbids it.
-        self.may_pause = False
-        self.is_paused = False
-        # This is true until the watch is first sent to a member.
-        self.is_new = True
-        # The next member has this long to confirm the watch.
-        self.attempt_s = CONFIRMATION.first_s

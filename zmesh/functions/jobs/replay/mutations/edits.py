@@ -15,6 +15,9 @@ A scalar is its own form. Every other form is a list that begins with a tag:
 - ``["suffix", length, text]``: the replaced string, with ``text`` appended.
 - ``["tuple", *forms]``: a tuple.
 - ``["value", number, bytes]``: any other value, serialized as a whole. An immutable value has None as its number.
+
+Edits work on an object's *contents*: a shallow copy of its parts. That is a list for a sequence or buffer, and a dict
+for a mapping, a set or an instance. ``token_of`` compares two parts: scalars by value, and others by identity.
 """
 
 from __future__ import annotations
@@ -49,7 +52,11 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
+# The *known* objects were in the arguments when the step began. The ``Baseline`` of each has the object as ``value``,
+# and ``load()`` returns its contents at that time. A large collection is only sampled, so its old contents are
+# ``UNKNOWN`` if it has changed other than by appending.
 Known = Mapping[ObjectPath, Baseline]
+# ``_snapshots(Any)`` returns the serializer for the values that are stored as a whole.
 _snapshots: Final = cache(snapshots_of)
 
 
@@ -84,6 +91,8 @@ class EditWriter:
         after: Any = self._read(value)
         if isinstance(after, list):
             return self._sequence_edit(before, after)
+        # Delete the keys that are not kept, and then assign the new and changed ones. Order matters only in a mapping,
+        # where a key that has moved does not count as kept.
         kept = after.keys() & before if kind_of(value) is not ObjectKind.MAPPING else _keys_in_place(before, after)
         edit = [[self._form(key)] for key in before if key not in kept]
         for key, part in after.items():
@@ -132,18 +141,20 @@ class EditWriter:
             return ["again", self._numbers[id(value)]]
         return self._new_form(value, self._paths.get(id(replaced)) if type(replaced) is cls else None)
 
-    def _new_form(self, value: Any, replaced: ObjectPath | None) -> list[Any]:
+    def _new_form(self, value: Any, replaced_path: ObjectPath | None) -> list[Any]:
+        """Encode a new object. ``replaced_path`` locates the old object of the same type that it replaces, if any."""
         cls = type(value)
         number = self._numbers.setdefault(id(value), len(self._numbers))
         if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
             return ["value", number, _snapshots(Any).write(value)]
         # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
         # [*state.items, item]`` stores only ``item``.
-        if replaced is not None and (before := self._known[replaced].load()) is not UNKNOWN:
-            return ["copy", number, replaced, self.edit(before, value)]
+        if replaced_path is not None and (before := self._known[replaced_path].load()) is not UNKNOWN:
+            return ["copy", number, replaced_path, self.edit(before, value)]
         edit = self.edit([] if cls is list else {}, value)
         if cls in CONTAINERS.values():
             return [cls.__name__, number, edit]
+        # Raise ``TypeError`` now if a replay would not find the class.
         _find_class(cls.__module__, cls.__qualname__, self._known)
         return ["instance", number, cls.__module__, cls.__qualname__, edit]
 
@@ -198,27 +209,30 @@ class EditReader:
                 return self._new[number]
             case ["tuple", *parts]:
                 return tuple(map(self._value, parts))
-            case [name, number, *details]:
-                self._build(name, number, details)
+            case [tag, number, *details]:
+                self._build(tag, number, details)
                 return self._new[number]
         return form
 
-    def _build(self, name: str, number: int, details: list[Any]) -> None:
+    def _build(self, tag: str, number: int, details: list[Any]) -> None:
         """Decode an object, and store it in ``_new[number]``.
 
         A container is stored before its items are decoded, because an item may refer back to the container.
+
+        ``details`` is the rest of the form: ``[bytes]`` for "value", ``[path, edit]`` for "copy", ``[module, class
+        name, edit]`` for "instance", and ``[edit]`` for a container.
         """
-        if name == "value":
+        if tag == "value":
             self._new[number] = _snapshots(Any).read(details[0])
             return
-        before: Contents = [] if name == "list" else {}
-        if name == "copy":
+        before: Contents = [] if tag == "list" else {}
+        if tag == "copy":
             original = self._known[tuple(details[0])]
             before = original.load()
             if before is UNKNOWN:
                 raise ValueError("the job's own code has changed a large argument while the step ran")
             value = copy(original.value)
-        elif name == "instance":
+        elif tag == "instance":
             cls = _find_class(details[0], details[1], self._known)
             # ``object.__new__`` cannot create a ``Struct``, so its constructor has to run.
             if issubclass(cls, msgspec.Struct):
@@ -228,10 +242,10 @@ class EditReader:
                 return
             value = object.__new__(cls)
         else:
-            value = CONTAINERS[name]()
+            value = CONTAINERS[tag]()
         self._new[number] = value
         contents = self.edited(before, details[-1])
-        set_contents(value, _with_defaults(type(value), contents) if name == "instance" else contents)
+        set_contents(value, _with_defaults(type(value), contents) if tag == "instance" else contents)
 
 
 def _with_defaults(cls: Any, attributes: dict[str, Any]) -> dict[str, Any]:
