@@ -239,7 +239,7 @@ class _Subscriptions(_PeerCounter):
 
     def count(self, topic: bytes = b"") -> int:
         """How many subscriptions there are to the topic, or to a prefix of it."""
-        (topic,) = topics_of(topic)
+        (topic,) = topics_of(topic)  # This raises ``UsageError`` unless the topic is bytes.
         self._read_all()
         return self._current_count(topic)
 

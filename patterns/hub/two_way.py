@@ -1,4 +1,12 @@
-"""``TwoWayMachine``: what the state machines of a hub and of a peer share."""
+"""``TwoWayMachine``: what the state machines of a hub and of a peer share.
+
+A *hub* is a ROUTER socket that exchanges messages with named *peers*. A peer is a ``HubPeer``, or a *bare* DEALER
+socket that sends only the user's frames and has no flow control.
+
+A ``HubSession`` counts the messages between the hub and one peer. The heartbeats of a ``HubPeer`` and its hub carry two
+*counters*: the messages received, and the bytes that the user has read. A sent message is *confirmed* once the other
+side has counted it.
+"""
 
 from __future__ import annotations
 
@@ -33,21 +41,26 @@ class TwoWayMachine(PatternMachine[None], ABC):
     reader passes each mark to ``grant``, which gives the sender *credit* to send more.
     """
 
+    # A blocking driver runs this machine between the user's calls too, and receives up to ``read_ahead`` small messages
+    # at once.
     is_two_way = True
     read_ahead = 256
 
     def __init__(self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]) -> None:
         self.inbox: deque[HubEvent | ReadMark] = deque()
         self.dropped = 0
+        # The pulse has the heartbeat interval, and the timeout after which a silent peer is dead.
         self._pulse = setting("pulse", pulse, Pulse())
+        # A peer sends its limit in this form when it connects. The hub refuses a limit that differs from its own.
         self._frame_limit = b"%d" % max(max_frame_bytes, -1)
         self._random_bytes = random_bytes
         self._heartbeat_at = math.inf
+        # Dropped messages cause no further warning before this time.
         self._log_at = -math.inf
 
     @abstractmethod
     def accept(self, name: str, body: Frames) -> Frames:
-        """Accept a message, and return the frames to send. They are empty if the message waits for a connection.
+        """Accept the user's message to ``name``. Returns the frames to send, or none if it waits for a connection.
 
         Raises ``ReceiverFull`` if the sender must wait for ``may_send``.
         """
@@ -91,9 +104,11 @@ class TwoWayMachine(PatternMachine[None], ABC):
         return ()
 
     def _deliver(self, now: float, session: HubSession, body: Frames, size_bytes: int) -> Effects:
+        """Put a received message into the inbox, preceded by a ``ReadMark`` if one is due."""
         session.received += 1
         total_bytes = session.received_bytes + size_bytes
         if total_bytes >= session.mark_at_bytes:
+            # The memory limit is checked only when a mark is due, so it can be exceeded slightly.
             if session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES:
                 reason = f"{MAX_UNREAD_BYTES // 2**20} MiB are unread: read faster, or use a HubPeer, which waits"
                 return self.drop(now, session.name, reason)
@@ -111,7 +126,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
             logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
 
     def _reject(self) -> Effects:
-        """Count and ignore a message that violates the protocol."""
+        """Ignore a message that violates the protocol, and count it in ``PatternMachine.refused``."""
         self.refused += 1
         return ()
 

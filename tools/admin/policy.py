@@ -218,7 +218,8 @@ def _dry_run_lines(sent: bytes, before: PolicyStatus, after: PolicyStatus, *, ob
 def _is_same_policy(reported: str, sent: bytes) -> bool:
     """Whether the text in a status is the policy that was sent.
 
-    The status may lack the end of the text, because nodes remove a final comment that encodes a dry run.
+    An observed policy is stored as a comment at the end of the enforced one, and a status omits such a comment. So the
+    reported text may be only the beginning of the sent one.
     """
     if not reported or not sent:
         return not reported and not sent
@@ -346,6 +347,7 @@ def version_of(text: bytes) -> str:
 def signed_again(outcome: Outcome, machine: str) -> list[str]:
     """The line of output, if any, that says that the root CA has signed a policy again.
 
+    The commands that revoke ``machine``, or change whether it is a delegated CA, print this line.
     The new signature makes that policy replace any later one that ``machine`` has signed.
     """
     if (order := outcome.policy) is None:

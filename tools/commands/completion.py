@@ -50,8 +50,11 @@ def _words() -> Iterator[tuple[str, list[Completion]]]:
         group, _, last = name.rpartition(" ")
         if group:
             subcommands[group].append(Completion(last, command.help))
-        own = {word.text: word for argument in command.all_arguments() for word in _words_of(argument)}
-        yield f"zmesh {name}", [*own.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in own)]
+        arguments = {word.text: word for argument in command.all_arguments() for word in _words_of(argument)}
+        yield (
+            f"zmesh {name}",
+            [*arguments.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in arguments)],
+        )
     for group, words in subcommands.items():
         yield f"zmesh {group}", words
     plain = [Completion(name, command.help) for name, command in commands.items() if " " not in name]
@@ -76,21 +79,21 @@ def _flags(settings: Sequence[Setting]) -> list[Completion]:
 
 def _script(shell: str) -> str:
     """Fill the shell's template with the commands, their options, and the possible values of the options."""
-    known = dict(_words())
-    choices = {word.text: " ".join(word.choices) for words in known.values() for word in words if word.choices}
+    next_words = dict(_words())
+    choices = {word.text: " ".join(word.choices) for words in next_words.values() for word in words if word.choices}
     # ``valued`` maps each command to those of its options that take a value.
-    valued = {line: _joined(word for word in words if word.takes_value) for line, words in known.items()}
+    valued = {line: _joined(word for word in words if word.takes_value) for line, words in next_words.items()}
     if shell == "fish":
-        return _fish_script(known, valued, choices)
-    script = _bash_script(known, valued, choices)
+        return _fish_script(next_words, valued, choices)
+    script = _bash_script(next_words, valued, choices)
     # zsh runs the script for bash, through its compatibility layer.
     return _ZSH + script if shell == "zsh" else script
 
 
-def _fish_script(known: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
+def _fish_script(next_words: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
     cases = "".join(f"    case '{line}'; echo ' {options} '\n" for line, options in valued.items())
     rules = []
-    for line, words in known.items():
+    for line, words in next_words.items():
         program = line.split()[0]
         for word in words:
             description = _without_quotes(word.help)
@@ -101,9 +104,9 @@ def _fish_script(known: dict[str, list[Completion]], valued: dict[str, str], cho
     return _FISH % cases + "".join(rules)
 
 
-def _bash_script(known: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
+def _bash_script(next_words: dict[str, list[Completion]], valued: dict[str, str], choices: dict[str, str]) -> str:
     command_cases = "".join(
-        f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in known.items()
+        f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in next_words.items()
     )
     option_cases = "".join(f"    {option}) words='{values}' ;;\n" for option, values in choices.items())
     return _BASH % (command_cases, option_cases)

@@ -73,12 +73,13 @@ def _may_be_ctrl_c() -> bool:
 class WorkItem(Protocol):
     """What a ``ThreadPool`` runs."""
 
-    outcome: tuple[Any, BaseException | None]
+    outcome: tuple[Any, BaseException | None]  # The pair is (result, error).
+    # Work that holds a concurrency slot of its function has this callback, which frees the slot.
     ended: Callable[[], None] | None
     has_ended: bool
 
     def run(self, network: object) -> None:
-        """In a thread: do the work, and set ``outcome``."""
+        """In a thread: do the work, and set ``outcome``. ``network`` is the node that serves the function."""
 
     def __call__(self) -> None:
         """Afterwards, in the event loop: set ``has_ended``, hand the outcome over, and call ``ended``."""
@@ -102,6 +103,7 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
     def run(self, network: object) -> None:
         """Do the work, unless nobody waits for it any more."""
         if not self.future.done():
+            # Through ``SERVED``, code in this thread finds its node, and sees whether its call was cancelled.
             self.context.run(SERVED.set, (network, self.future))
             try:
                 self.outcome = self.context.run(self.work), None
@@ -134,6 +136,10 @@ class ThreadPool:
     Calls go to the threads through one queue, and their outcomes return to the event loop through another. Python
     cannot stop a thread, so a call whose caller has given up is only *abandoned*: the pool tracks it, and reports it if
     it does not end. In a simulation there are no threads, and each call runs at once.
+
+    There are three ways to start work, each built on the next: ``call`` awaits the result, ``run`` returns a
+    ``ThreadCall`` at once, and ``submit`` queues any ``WorkItem``. A thread passes each finished item to ``post``, and
+    the loop then calls that item to deliver its outcome.
     """
 
     def __init__(
@@ -153,14 +159,15 @@ class ThreadPool:
         self.loop = loop
         self._name = name
         self._limit = limit
+        # The pool only passes this on to ``WorkItem.run``.
         self.network = network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._calls: deque[WorkItem] = deque()
         self._posted: deque[Callable[[], None]] = deque()
         # Whether the loop is scheduled to run the posted callbacks.
-        self._is_posting = False
+        self._is_take_scheduled = False
         # Whether the loop is scheduled to wake a thread.
-        self._is_starting = False
+        self._is_wake_scheduled = False
         # The lock guards the remaining fields.
         self._lock = threading.Lock()
         # Each idle thread is blocked on a lock of its own. Releasing that lock wakes the thread.
@@ -182,7 +189,7 @@ class ThreadPool:
             self.expect_end(call)
             raise
         if error is not None:
-            return outcome_of(result, error)
+            return outcome_of(result, error)  # This raises.
         return await result if issubclass(type(result), Awaitable) else result
 
     def expect_end(self, call: WorkItem) -> None:
@@ -248,14 +255,15 @@ class ThreadPool:
         return call
 
     def submit(self, call: WorkItem) -> None:
+        """Queue a call. A thread is woken in the loop's next iteration, once for all calls queued until then."""
         if self.is_simulated:
             call.run(self.network)
             self.loop.call_soon(call)
             return
         self._calls.append(call)
-        if not self._is_starting:
-            self._is_starting = True
-            self.loop.call_soon(self._start)
+        if not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
+            self.loop.call_soon(self._run_scheduled_wake)
 
     @contextmanager
     def spare_thread(self) -> Iterator[None]:
@@ -274,8 +282,8 @@ class ThreadPool:
     def post(self, callback: Callable[[], None]) -> None:
         """Have the loop call this, from any thread. Callbacks keep their order."""
         self._posted.append(callback)
-        if not self._is_posting:
-            self._is_posting = True
+        if not self._is_take_scheduled:
+            self._is_take_scheduled = True
             try:
                 self.loop.call_soon_threadsafe(self._take_posted)
             except RuntimeError:
@@ -290,12 +298,12 @@ class ThreadPool:
                 self._idle.pop().release()
 
     def _take_posted(self) -> None:
-        self._is_posting = False
+        self._is_take_scheduled = False
         for _ in range(len(self._posted)):
             self._posted.popleft()()
 
-    def _start(self) -> None:
-        self._is_starting = False
+    def _run_scheduled_wake(self) -> None:
+        self._is_wake_scheduled = False
         self._wake()
 
     def _wake(self) -> None:
@@ -379,7 +387,8 @@ class PinnedThread:
         self._ended = ended
         self._context = contextvars.copy_context()
         self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
-        self._thread = None if threads.is_simulated else threads.run(self._work, ended)
+        # One long call occupies a thread of the pool, and runs the steps until ``close`` queues None.
+        self._pool_call = None if threads.is_simulated else threads.run(self._work, ended)
 
     def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` after all earlier steps."""
@@ -394,8 +403,8 @@ class PinnedThread:
     def close(self) -> None:
         """Free the thread after the steps that it has."""
         self._steps.put(None)
-        if self._thread is not None:
-            self._threads.expect_end(self._thread)
+        if self._pool_call is not None:
+            self._threads.expect_end(self._pool_call)
         elif self._ended is not None:
             self._threads.loop.call_soon(self._ended)
 

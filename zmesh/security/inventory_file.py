@@ -41,6 +41,7 @@ class MachineEntry(Struct, frozen=True, array_like=True):
     certificate: bytes = b""
     admitted_ms: int = 0
     invitations: tuple[str, ...] = ()  # the labels of the invitations that it has used
+    # The machine was last heard from at this time, and ran this software then.
     contact_ms: int = 0
     software: str = ""
     # If this name is only a further name of a CA machine, ``home`` is that machine's main name.

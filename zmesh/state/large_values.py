@@ -47,6 +47,7 @@ class _Upload:
 
     @property
     def exists(self) -> Compare:
+        """The condition for a transaction that this upload's manifest has not been deleted."""
         return Compare(self.manifest.key, CompareTarget.VERSION, Relation.GREATER, 0)
 
 
@@ -58,7 +59,7 @@ class ChunkWriter:
     """
 
     def __init__(self, store: StrongStore, wrap: Callable[[Put, bytes], bytes]) -> None:
-        """``wrap(write, reference)`` returns what the key holds instead of the value. It ends with the reference."""
+        """``wrap(write, reference)`` returns the bytes to store at the key, which must end with ``reference``."""
         self._store = store
         self._wrap = wrap
         self._uploads: dict[Put, _Upload] = {}
@@ -75,7 +76,7 @@ class ChunkWriter:
             uploads = [self._uploads.get(write) or _new_upload(write) for write in large]
             manifests = tuple(upload.manifest for upload in uploads if upload.write not in self._uploads)
             if manifests:
-                # The conditions are checked here too, so that a duplicate or a former owner sends no data.
+                # Check the caller's conditions already here, so that no chunks are sent if they do not hold.
                 done = await self._store.transact(replace(txn, then=manifests), timeout_s)
                 if not done.succeeded:
                     return done
@@ -124,6 +125,7 @@ class ChunkWriter:
 
 
 def _new_upload(write: Put) -> _Upload:
+    # The clock and the ids come from a context variable, so that a simulation can replace them.
     wall_ms, new_id = message_sources.get()
     upload_id = hashlib.sha256(new_id().encode()).digest()[:8]
     reference = ChunkReference(upload_id, ceil(len(write.value) / VALUE_BYTES), hashlib.sha256(write.value).digest())

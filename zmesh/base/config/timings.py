@@ -128,6 +128,7 @@ class MembershipSettings(Struct, frozen=True):
     join_quiet_s: float = 0.5
     # Timeouts that have no field in this class are multiplied by this factor (see ``timeout_scale_of``).
     timeout_scale: float = 1.0
+    # A node proposes a membership change again if the view leaders' decision is overdue by this long.
     proposal_retry_s: float = 2.0
     # A joining node repeats its hello message at this interval until a member admits it.
     hello_interval_s: float = 1.0

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 PROC: Final = Path("/proc")
-_IMPORTED_IN: Final = os.getpid()
+_PID_AT_IMPORT: Final = os.getpid()
 
 
 @cache
@@ -154,7 +154,7 @@ _TCP_INFO: Final = struct.Struct("=2xBB20xI24xII60xQQ8xI")
 # A peer counts as silent only after this many unanswered attempts, because one may be lost and one still on its way.
 # The age of its last answer is not enough, because a peer with a full window is probed rarely.
 _UNANSWERED_ATTEMPTS: Final = 3
-_TCP_RTO_MAX_MS: Final = 44  # linux/tcp.h
+_TCP_RTO_MAX_MS: Final = 44  # This number names a socket option of linux/tcp.h.
 # ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
 _MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
 
@@ -656,11 +656,11 @@ def check_python() -> None:
 def is_forked() -> bool:
     """Whether this process is a copy of its parent, and runs no program of its own."""
     state = _state_of(os.getpid())
-    return state.is_forked if state is not None else os.getpid() != _IMPORTED_IN
+    return state.is_forked if state is not None else os.getpid() != _PID_AT_IMPORT
 
 
 # A process counts as out of files if it has at most this many descriptors left.
-_FILES_FOR_A_COMMAND: Final = 8
+_FEW_DESCRIPTORS: Final = 8
 
 
 def is_process_stopped(pid: int) -> bool:
@@ -674,7 +674,7 @@ def is_process_out_of_files(pid: int) -> bool:
     with suppress(OSError, ValueError, IndexError):
         _, _, after_label = (PROC / f"{pid}/limits").read_text().partition("Max open files")
         limit = int(after_label.split()[0])
-        return len(os.listdir(PROC / f"{pid}/fd")) >= limit - _FILES_FOR_A_COMMAND
+        return len(os.listdir(PROC / f"{pid}/fd")) >= limit - _FEW_DESCRIPTORS
     return False
 
 
@@ -692,6 +692,7 @@ def process_age_s(pid: int) -> float:
     with suppress(OSError):
         start_ticks = int(_stat_fields(PROC / str(pid))[_STAT_START_TICKS])
         seconds_since_boot = clock_with_sleep()
+        # The start is known only in whole ticks. Round it up, so that the age is never too high.
         return seconds_since_boot() - (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
     return 0.0
 
@@ -903,7 +904,7 @@ def interface_change_socket() -> socket.socket | None:
     return None
 
 
-# A flag for ``send``. It matters only in a program that has stopped ignoring SIGPIPE, as Python does by default.
+# Python ignores SIGPIPE by default. This flag for ``send`` protects a program that has changed that.
 NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 
 ADDRESS_COMMAND: Final = "`ip address`, or `ifconfig` on a Mac"

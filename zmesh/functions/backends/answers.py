@@ -34,9 +34,11 @@ MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 async def answer_question(store: JobStore, job_id: str, data: bytes, question_id: str | None) -> None:
     """Answer a job that is waiting for input. Then wait briefly for the job's worker to validate the answer."""
     record, status = await store.read(job_id)
+    # ``status`` is the job's entry in the store, with its key and revision. ``record`` is its decoded value.
     open_question_id = record.question_id
     has_workers = store.has_workers
     answer_key = f"{store.keys.data(record)}{JOB_ANSWER}{open_question_id}"
+    # A large answer is stored in chunks. Its key then holds only the reference to them.
     async with aclosing(ChunkWriter(store.strong, lambda _, reference: reference)) as writer:
         while True:
             if record.state is not JobState.ASKING or record.question_id != open_question_id:
@@ -55,6 +57,7 @@ async def answer_question(store: JobStore, job_id: str, data: bytes, question_id
                 break
             if item_at(done, 1) is not None:
                 raise WrongJobState(f"the question of job {job_id!r} has already been answered")
+            # The job's status has changed meanwhile, so check the new one, and try again.
             record, status = store.decode(job_id, item_at(done, 0))
 
     # The worker accepts the answer by removing the question, or rejects it with a ``complaint``.

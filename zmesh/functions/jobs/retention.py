@@ -5,6 +5,8 @@ time, so a job's age is tested by comparing its key with a *cutoff key*. Jobs ar
 
 - *Pruning* enforces one function's limits on the number, age and size of its finished jobs.
 - *Reclaiming* deletes jobs that are within those limits, because the whole store is nearly full.
+
+"Ended" and "finished" include failed and cancelled jobs, whereas ``is_done`` means that a job has succeeded.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ KEPT_DIVISOR: Final = 16
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
 # Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
+# One job needs up to five operations.
 BATCH: Final = MAX_TXN_OPERATIONS // 5
 # This entry marks a partly deleted job: its status is gone, but its data may remain.
 _ONLY_DATA_LEFT: Final = EndedJob(job_id="", size=0, has_data=True)
@@ -216,7 +219,7 @@ class JobRetention:
                     writes.append(Delete(keys.open + job.job_id))
 
             if job.has_only_log and job.is_done:
-                # The job's only data has a known key, so this transaction can delete everything.
+                # The job's only data is the log of attempt 1. Its key is known, so it needs no listing.
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
                 writes.append(Delete(entry.key))
             elif job.has_data:

@@ -17,12 +17,13 @@ from msgspec import Raw
 from zmesh.errors import UsageError
 from zmesh.gateway.raw_json import decoded, is_null, is_object, is_string, members_of, validated
 
+# Each tool is implemented by such a method, which the functions below get as ``run``.
 ToolMethod = Callable[..., Awaitable[object]]
 
 # A tool waits for at most this long, whatever the assistant asks for.
 MAX_WAIT_S: Final = 600.0
 # An error names at most this many unknown arguments.
-MAX_NAMED: Final = 200
+MAX_UNKNOWN_ARGUMENTS: Final = 200
 
 
 class _ParameterType(NamedTuple):
@@ -104,7 +105,9 @@ def checked_arguments(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
     missing = [each.name for each in parameters.values() if each.default is each.empty and each.name not in arguments]
     unknown = [key for key in arguments if key not in parameters]
     if missing or unknown:
-        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r:.80}" for each in unknown[:MAX_NAMED]]
+        wrong = [f"needs {each!r}" for each in missing] + [
+            f"has no {each!r:.80}" for each in unknown[:MAX_UNKNOWN_ARGUMENTS]
+        ]
         raise UsageError(f"{name} {' and '.join(wrong)}; it takes {', '.join(parameters) or 'no arguments'}")
     return {key: _converted(name, parameters[key], value) for key, value in arguments.items()}
 

@@ -36,10 +36,11 @@ REFUSAL_DELAY_S: Final = 0.25
 # A larger declaration of a function is not parsed. After parsing, a lower limit applies to its size without whitespace.
 MAX_DECLARATION_BYTES: Final = 4 * MIB
 MAX_UNREAD_BYTES: Final = 16 * MIB  # Majordomo has no flow control, so a call fails if its caller is this far behind.
+# Each unread result counts this much more than its size, so that the limit also applies to empty results.
 ITEM_OVERHEAD_BYTES: Final = 64
 MAX_ERROR_CHARS: Final = 4096
 
-# The code of a command is its position, counted from 1.
+# The keys are the headers of Majordomo's two versions. The code of a command is its position, counted from 1.
 _COMMANDS: Final = {
     WORKER_1: ("READY", "REQUEST", "FINAL", "HEARTBEAT", "DISCONNECT"),
     WORKER_2: ("READY", "REQUEST", "PARTIAL", "FINAL", "HEARTBEAT", "DISCONNECT"),
@@ -85,6 +86,7 @@ class WorkerEndpoint:
 
     def __init__(self, caller: Caller, connection: CurveConnection, tasks: Tasks, warn: Callable[[str], None]) -> None:
         """``warn`` logs why the worker gets no calls."""
+        # A ``Caller`` is any client of the gateway: here the worker itself, and not a caller of its function.
         self._caller = caller
         self._connection = connection
         self._tasks = tasks

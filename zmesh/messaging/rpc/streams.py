@@ -78,6 +78,7 @@ class Stream:
         self._to = to
         self._payload = payload
         self._settings = terms
+        # The handler may run ahead of the reader by ``ahead`` items, and by ``WINDOW_BYTES``.
         sink = StreamSink(ahead, WINDOW_BYTES)
         self._followed = FollowedRequest(requests.until(timeout_s), self._settings.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
@@ -166,7 +167,7 @@ class Stream:
         if earlier is not None:
             earlier.followed.waiter = followed.waiter
         if may_fail_over:
-            watchers[self._check_late] = None
+            watchers[self._check_late] = None  # The dict serves as an ordered set.
         try:
             await followed.waiter
         finally:

@@ -244,14 +244,14 @@ class PairingListener:
             request._outcome.cancel()
 
     async def _admit(self, connection: _PairingConnection, offer: _Offer, code: str) -> None:
-        host = await in_thread(PairingHost, code, offer.message, offer.name, self._hello.mesh_id)
-        await connection.send(_Reply(host.reply))
+        exchange = await in_thread(PairingHost, code, offer.message, offer.name, self._hello.mesh_id)
+        await connection.send(_Reply(exchange.reply))
         try:
             proof = await connection.receive(_Proof, ANSWER_S)
         except InvitationError:
             # The guest closes the connection if the reply was computed from a wrong code.
             raise InvitationError(WRONG_CODE) from None
-        await connection.send(_Invitation(host.admit(proof.proof, self._invite())))
+        await connection.send(_Invitation(exchange.admit(proof.proof, self._invite())))
 
 
 async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable[[str], None], mesh_id: str) -> str:
@@ -418,16 +418,18 @@ class Pairing:
     def _should_join(self, node: Announcement) -> bool:
         if not self._is_alone():
             return False
+        # If both are alone, the node with the higher incarnation joins. The mesh id breaks a tie.
         return not node.is_alone or (node.incarnation, node.mesh_id) < (self._incarnation, self._hello.mesh_id)
 
     async def meshes(self) -> AsyncGenerator[NearbyMesh, None]:
         """Yield the meshes that this node could join now, then each that appears or opens its pairing port."""
-        asking = [asyncio.create_task(self._probe_seed(host, port + PORTS_PER_NODE)) for host, port in self._seeds]
+        # The seeds are the addresses that the user has given. A node's pairing port follows its regular ports.
+        probes = [asyncio.create_task(self._probe_seed(host, port + PORTS_PER_NODE)) for host, port in self._seeds]
         try:
             async for mesh in self._meshes.watch(lambda: tuple(self._nearby.values())):
                 yield mesh
         finally:
-            for task in asking:
+            for task in probes:
                 task.cancel()
 
     async def _probe_seed(self, host: str, port: int) -> None:

@@ -6,6 +6,8 @@ better, because the peer must know on which of its own interfaces to use it.
 
 The module also has the types that the discovery methods share. A node publishes an ``Announcement``, and an
 ``AnnouncementTracker`` turns those of other nodes into ``DiscoveredNode`` objects to dial.
+
+A node listens on four consecutive ports. Others dial the first, the *introduction port*, for their handshake.
 """
 
 from __future__ import annotations
@@ -50,12 +52,13 @@ _QUIET_INTERVALS = 120
 # A tracker stores at most this many announcements of this mesh, and as many of other meshes.
 MAX_KNOWN = 1024
 # Interfaces whose names have these prefixes belong to containers or virtual machines.
-OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")
+CONTAINER_INTERFACE_PREFIXES = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")
 MAX_HOST_LENGTH = 255
 # DNS limits each label of a name to this length.
 _LABEL_BYTES = 63
+# These two patterns match words that users may put into the setting ``advertise`` by mistake, instead of a host.
 _LIKE_AN_INTERFACE = re.compile(r"(eth|en|eno|ens|wlan|tun|utun|wg|tailscale)\d|(en|wl)p\d+s\d+")
-_NO_HOST = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
+_LIKE_A_KEYWORD = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
 _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
 
 T = TypeVar("T")
@@ -114,7 +117,7 @@ def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) 
             return (
                 f"the setting advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
             )
-        if _NO_HOST.fullmatch(host):
+        if _LIKE_A_KEYWORD.fullmatch(host):
             return (
                 f"the setting advertise would treat {host!r} as a host name: give the address that other nodes "
                 f"connect to, {leave_out}"
@@ -134,6 +137,13 @@ class OwnAddresses(Struct, frozen=True):
     An advertised address with a port is *mapped*: a router or a container's host forwards that port to the node's first
     port, and the next ports to the node's other ports. For example, with ``advertise`` set to example.com:9000 and a
     ``listen_port`` of 7650, port 9000 leads to 7650, port 9001 to 7651, and so on.
+
+    A node's description has one list of hosts that share a port, and a second list for all other addresses. If the
+    machine in the example listens on 10.0.0.5, the results are:
+
+        hosts(), port   example.com, 9000   the main addresses
+        more()          10.0.0.5:7650       the other addresses
+        on_link()       10.0.0.5            the hosts for machines on the local network
     """
 
     listen_host: str
@@ -152,10 +162,10 @@ class OwnAddresses(Struct, frozen=True):
         return host, self.listen_port
 
     def hosts(self) -> tuple[str, ...]:
-        """The hosts of the node's record, best first."""
-        given = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
+        """The hosts at which the node is reached on ``port``, best first."""
+        with_main_port = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
         is_mapped = any(port is not None for _, port in self.advertise)
-        return advertised_hosts(self.listen_host, given) if is_mapped else self.on_link()
+        return advertised_hosts(self.listen_host, with_main_port) if is_mapped else self.on_link()
 
     def more(self) -> tuple[tuple[str, int], ...]:
         """Return the (host, first port) pairs that are announced besides ``hosts()``. Empty if no address is mapped.
@@ -166,17 +176,19 @@ class OwnAddresses(Struct, frozen=True):
         if all(port is None for _, port in self.advertise):
             return ()
         given = [(host, port or self.listen_port) for host, port in self.advertise]
-        inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
-        first = {(host, self.port) for host in self.hosts()}
-        unique = dict.fromkeys((self.local_address, *given, *inside))
-        return tuple(address for address in unique if address not in first)[:MAX_HOSTS]
+        on_local_network = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
+        main_addresses = {(host, self.port) for host in self.hosts()}
+        unique = dict.fromkeys((self.local_address, *given, *on_local_network))
+        return tuple(address for address in unique if address not in main_addresses)[:MAX_HOSTS]
 
     def on_link(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
         unmapped = [host for host, port in self.advertise if port is None]
         given = advertised_hosts(self.listen_host, unmapped)
-        if len(unmapped) == len(self.advertise) and not self._is_behind_router(unmapped):
+        is_none_mapped = len(unmapped) == len(self.advertise)
+        if is_none_mapped and not self._is_behind_router(unmapped):
             return given
+        # The advertised hosts may lead through a router, so add the machine's own addresses.
         return tuple(dict.fromkeys((*given, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
 
     def _is_behind_router(self, hosts: Sequence[str]) -> bool:
@@ -198,11 +210,12 @@ def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list
     such as routable IPv4, before any interface keeps a second.
     """
     seen: Counter[tuple[str, int]] = Counter()
+    # An address sorts by whether it is a container's, and then by its position among its interface's of that kind.
     order: dict[str, tuple[bool, int]] = {}
     for address in addresses:
         interface = interfaces.get(address, "")
         seen[interface, _rank(address)] += 1
-        order[address] = interface.startswith(OF_CONTAINERS), seen[interface, _rank(address)]
+        order[address] = interface.startswith(CONTAINER_INTERFACE_PREFIXES), seen[interface, _rank(address)]
     chosen = sorted(addresses, key=order.__getitem__)[:MAX_HOSTS]
     return [address for address in addresses if address in chosen]
 
@@ -231,6 +244,7 @@ async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerat
     with closing(InterfaceChanges()) as changes:
         known = (usable_addresses(), connected_addresses())
         while True:
+            # The two sleeps add up to one interval. Between them, wait for the system's notification of a change.
             await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
             await changes.wait(interval_s * _QUIET_INTERVALS)
             await asyncio.sleep(interval_s * _SETTLE_SHARE)

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 FOREVER: Final = float("inf")
 RINGS = 4
-# A proposal goes to this many leaders at once.
+# A node proposes a change to this many leaders at once. Each further *attempt* goes to the next ones on the ring.
 LEADERS = 3
 DIGEST_MASK = (1 << 64) - 1
 
@@ -118,7 +118,7 @@ class View:
 
     @property
     def is_small_mesh(self) -> bool:
-        """Whether the view is small enough for every node to watch all others."""
+        """Whether the view is small enough for every node to watch all others. Otherwise it is wide."""
         return len(self.members) <= self.near_size
 
     def neighbours(self, node_id: str) -> tuple[str, ...]:
@@ -243,7 +243,8 @@ def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -
 
 # This limits how much malicious members can make this node store.
 MAX_MEMBERS = 16_384
-# This node remembers the contacts of this many non-members. The limit matches ``record_store.MAX_EXPECTED``.
+# A *contact* has what is needed to dial a node. This node remembers the contacts of this many non-members. The limit
+# matches ``record_store.MAX_EXPECTED``.
 MAX_STRANGERS = 1024
 # This many past views are kept. A node that has missed more gets the full list of members.
 HISTORY = 8
@@ -252,7 +253,7 @@ BATCH_MEMBERS: Final = 1000
 # In a smaller view that limit shrinks in proportion, but not below this fraction.
 BATCH_MIN_SHARE: Final = 0.1
 # This replaces ``BATCH_MEMBERS`` while many changes wait in a wide view.
-BATCH_MEMBERS_OF_MANY: Final = 200
+BATCH_MEMBERS_IN_BURST: Final = 200
 # Each view that was installed within this time makes further changes wait longer.
 RECENT_S: Final = 10.0
 
@@ -304,7 +305,7 @@ class MembershipState:
         self.gone_at: dict[str, float] = {}
         # The departures of these nodes are unverified, so they are not forwarded to newcomers.
         self.unverified: dict[str, None] = {}
-        # These members were removed, and may come back.
+        # Of the nodes in ``gone``, these were removed as dead. Their last statements are kept, since they may return.
         self.lost: dict[str, Alive] = {}
         # These nodes were not members when they were introduced.
         self.strangers: dict[str, Contact] = {}
@@ -314,13 +315,15 @@ class MembershipState:
         # -- what the records say. ``Membership`` replaces the callbacks with the methods of its ``RecordStore``.
         self.own_kind = NodeKind.EARLIER
         self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER
+        # This tells whether a node's version understands ``Heartbeat.pause``.
         self.accepts_pauses: Callable[[str], bool] = lambda node_id: False
+        # This returns for how many seconds a silent node may count as busy. It is 0 if the node serves no functions.
         self.busy_limit_of: Callable[[str], float] = lambda node_id: 0.0
 
         # -- neighbours. ``FailureDetector`` maintains the three sets, of which the last two are empty in a wide view.
         # These neighbours exchange heartbeats with this node. Those of the kind ``EARLIER`` are left out.
         self.beside: tuple[str, ...] = ()
-        # This node announces no views to these neighbours.
+        # This node does not monitor these neighbours, and announces no views to them.
         self.unconnected: frozenset[str] = frozenset()
         # These neighbours are or may be clients, so they are not asked to take part in decisions.
         self.clients: frozenset[str] = frozenset()
@@ -403,7 +406,8 @@ class MembershipState:
     def ended_in(self, contact: Contact) -> int:
         """Return the incarnation in which the contact's name left or was removed, or 0 for a member or unknown name.
 
-        A later start than the ended one may be admitted; a second node beside a running one may not.
+        A node that is refused as "superseded" is told this number, so that it can try again with a higher one. It gets
+        no number while a running member has its name.
         """
         gone = self.gone.get(contact.node_id)
         return gone.incarnation if gone is not None and contact.node_id not in self.view.members else 0
@@ -433,7 +437,7 @@ class MembershipState:
         # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
         growth = 2.0 if self.view.is_small_mesh else 4.0
         wait_s: float = self.settings.batch_s * growth**recent
-        full_size = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
+        full_size = BATCH_MEMBERS_IN_BURST if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
         share = min(max(len(self.view) / full_size, BATCH_MIN_SHARE), 1.0)
         return min(wait_s, self.settings.batch_max_s * share)
 
@@ -600,8 +604,10 @@ class MembershipState:
 
 # A change of up to this many statements is pushed. A larger one is only announced, and sent on request.
 MAX_PUSHED: Final = 4
+# To *pull* a view is to request it. The same view is requested again after this long, and another one sooner.
 PULL_RETRY_S: Final = 1.0
-# A node that still has a view this long after its replacement has missed a change, or has returned to that view.
+# A new view normally reaches all nodes within this time. A node that reports the old view even later has either missed
+# the change, or has a newer view that happens to equal the old one.
 LAG_S: Final = 2.0
 # Such a node is sent up to this many statements. A larger difference is only announced.
 MAX_CATCH_UP: Final = 64
@@ -621,6 +627,8 @@ class ViewExchange:
 
         The node that made the view sends it to all its neighbours. Other nodes forward it along the rings: where all
         nodes are neighbours, it would otherwise be sent n times n times.
+
+        ``source`` is the node from which the view came, or "" if this node made it.
         """
         state = self.state
         own_id = self.state.own.node_id
@@ -652,7 +660,7 @@ class ViewExchange:
             self._pull(sender, digest)
 
     def handle_stale_view(self, sender: str, digest: int) -> None:
-        """Announce this node's view to a member whose requested view contained nothing new.
+        """Announce this node's view to a member, if this node has requested that member's and found nothing new in it.
 
         The member is behind, with a view that this node never had. In a wide view, the member's own neighbours may be
         unable to update it, because it accepts no connections from members that it does not know.

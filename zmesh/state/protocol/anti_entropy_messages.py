@@ -3,6 +3,10 @@
 Nodes send new writes in a ``Push``, compare their copies of a shard with a ``Digest``, and fetch what they lack with a
 ``PageRequest``. The package ``anti_entropy`` explains the protocol.
 
+The keys of the weak store are divided into *shards*. A shard's *replicas* are the nodes that are assigned to store it.
+An *observer* is another node that keeps a copy because it uses the shard. A key's value consists of *items*, each from
+one write.
+
 A *dot* identifies one write, and a *context* is the set of dots that a copy has seen. A *bucket* is a group of a
 shard's keys with one hash. An *epoch* numbers the placement of shards on nodes. A *ticket* is a request's number, which
 its answers repeat.
@@ -25,7 +29,8 @@ BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
 # A hash has 64 bits, because MessagePack has no larger integers.
 Hash = Annotated[int, Meta(ge=0)]
 MAX_LEFT_MS: Final = 1 << 61  # With this bound, the sum of a time and a ttl is still a ``Count``.
-# Since version 0.9, a message has the remaining ttl of each item that expires, or None if the sender does not know it.
+# Since version 0.9, a message lists the remaining ttl of each item that expires, in the order of its items. An entry is
+# None if the sender does not know the ttl.
 Ttls = tuple[Annotated[int, Meta(ge=-MAX_LEFT_MS, le=MAX_LEFT_MS)] | None, ...]
 
 
@@ -34,9 +39,11 @@ class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
 
     shard: ShardNumber
     context: CausalContext
-    total: Hash
-    scope: ShardScope | None = None  # The sender needs only this part of the shard. Since version 0.8.
-    projected_for: Count | None = None  # The digest describes only the part for the scope with this tag.
+    total: Hash  # This hash covers all items.
+    # An observer that needs only a part of the shard names that part here. Since version 0.8.
+    scope: ShardScope | None = None
+    # If set, the digest describes only the part that an observer has asked for, and repeats its ``ShardScope.tag``.
+    projected_for: Count | None = None
 
 
 class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -132,8 +139,9 @@ class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
     key: Key
     items: tuple[CrdtItem, ...]
     context: CausalContext
-    # Unless this is None, the context has only the writers of the request's ``known`` items. Those of them that the
-    # replica has too are listed here, instead of in ``items`` and ``context``.
+    # This field shortens the answer to a request with ``known``. It lists the known dots that the replica has too,
+    # which are then left out of ``items`` and ``context``. The context is also limited to the writers of the known
+    # dots. None means that nothing is left out.
     shared: tuple[Dot, ...] | None = None
     ttls_ms: Ttls = ()
 
@@ -159,7 +167,7 @@ class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
 
 
 class Unobserve(Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Ends ``Observe``, from either side. It also says that the sender has no copy to answer from."""
+    """Ends ``Observe``, from either side. A node also sends this if it is asked about a shard that it lacks."""
 
     shard: ShardNumber
 
@@ -179,7 +187,7 @@ class ReplicaIdTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
 
 
 class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks the receiver to keep a copy until the replicas have everything: no replica can take it now."""
+    """Asks the receiver to stand in for unavailable replicas, by keeping a copy until they have all its writes."""
 
     shard: ShardNumber
 
@@ -187,8 +195,9 @@ class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
 class ObserveSome(Observe, frozen=True, tag=12):
     """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
 
+    # Each interest is the hash of a key, or of one element or field of a key, that the observer needs.
     interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
-    sends_scopes: bool = False  # This is true since version 0.8.
+    sends_scopes: bool = False  # Whether the observer can send a ``ShardScope``. Since version 0.8.
 
 
 class PatchedPush(Push, frozen=True, tag=13):
@@ -196,9 +205,10 @@ class PatchedPush(Push, frozen=True, tag=13):
 
 
 class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):
-    """Asks for the changes of a ``PatchedPush`` whose bases the sender lacks: each key, with the dots in its change."""
+    """Asks for changes of a ``PatchedPush`` in full, because the sender lacks the values that the edits apply to."""
 
     shard: ShardNumber
+    # Each pair has a key, and the dots in its change.
     keys: tuple[tuple[Key, tuple[Dot, ...]], ...]
     tickets: tuple[Count, ...]
 

@@ -1,4 +1,11 @@
-"""Answers the requests of clients on behalf of a Raft replica, and sends changes to their watches."""
+"""Answers the requests of clients on behalf of a Raft replica, and sends changes to their watches.
+
+In this module, the *group* is the Raft group, and a *member* is one of its replicas. A *client* is any node that uses
+the store. Each request has a number, its *ticket*, which the reply repeats.
+
+A *watch* subscribes to the changes of a key or prefix. ``WatchBroken`` tells the client that its watch has ended. If
+the wanted changes are no longer stored, its ``oldest`` is the first available revision, and otherwise 0.
+"""
 
 from __future__ import annotations
 
@@ -83,9 +90,10 @@ class StrongServer:
         self._replica: RaftReplica | None = None
         self._watches: WatchServer | None = None
         # For each node, this maps the numbers that the node has given its watches to their numbers in ``_watches``.
-        self._numbers: dict[str, dict[int, int]] = {}
+        self._watch_numbers: dict[str, dict[int, int]] = {}
         # These two exist while this node leads, once it has applied an entry of its own term.
         self._leases: LeaseTimers | None = None
+        # ``KeyExpiry`` tracks the ages of the leases that belong to keys with a ttl.
         self._key_expiry: KeyExpiry | None = None
         # This node leads in this term. It is 0 while the node does not lead.
         self._led_term = 0
@@ -108,7 +116,7 @@ class StrongServer:
     @property
     def watchers(self) -> list[str]:
         """The nodes that watch keys here."""
-        return [node_id for node_id, numbers in self._numbers.items() if numbers]
+        return [node_id for node_id, numbers in self._watch_numbers.items() if numbers]
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -120,6 +128,8 @@ class StrongServer:
         serve(self, node_id, message, reply)
 
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
+        """Append commands to the Raft log, and reply with their results. Without results, redirect the client."""
+
         def settled(results: list[Result] | None) -> None:
             if results is None:
                 reply(self._not_leader(message.ticket))
@@ -129,6 +139,7 @@ class StrongServer:
         self._open_replica.pending.propose(message.commands, settled)
 
     def _read(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
+        """Answer reads once ``pending.read`` has confirmed with the voters that this node still leads."""
         reads = [decode_reads(data) for data in message.reads]
 
         def readable(is_readable: bool) -> None:
@@ -145,10 +156,12 @@ class StrongServer:
         try:
             encoded = list(map(encode_result, results))
         except TypeError:
-            # The results have references to values on the disk.
+            # Large values stay on the disk, and a result has only references to them, which cannot be encoded.
+            # ``encode_later`` loads them, and passes an empty list if that fails. With ``MAY_DEFER``, the client allows
+            # some large results to be left out.
             self._open_replica.encode_later(
                 _within_window(results) if request.flow == MAY_DEFER else results,
-                lambda read: reply(CommandResults(ticket, read) if read else self._not_leader(ticket)),
+                lambda loaded: reply(CommandResults(ticket, loaded) if loaded else self._not_leader(ticket)),
             )
         else:
             reply(CommandResults(ticket, encoded))
@@ -166,9 +179,10 @@ class StrongServer:
         self._open_replica.pending.read(readable, is_urgent=False)
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
+        # A watch replaces the client's earlier one with the same number.
         self._unwatch(node_id, CancelWatch(message.watch), reply)
         watches = self._watches
-        numbers = self._numbers.setdefault(node_id, {})
+        numbers = self._watch_numbers.setdefault(node_id, {})
         if watches is None or len(numbers) >= MAX_WATCHES:
             raise ProtocolViolation("too_many_watches", f"a node can watch at most {MAX_WATCHES} keys and prefixes")
 
@@ -190,16 +204,16 @@ class StrongServer:
             numbers[message.watch] = number
 
     def _unwatch(self, node_id: str, message: CancelWatch, _reply: Reply) -> None:
-        number = self._numbers.get(node_id, {}).pop(message.watch, None)
+        number = self._watch_numbers.get(node_id, {}).pop(message.watch, None)
         if number is not None and self._watches is not None:
             self._watches.remove(number)
 
     def node_lost(self, node_id: str, reply: Reply) -> None:
         """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
-        for watch in list(self._numbers.get(node_id, ())):
+        for watch in list(self._watch_numbers.get(node_id, ())):
             self._unwatch(node_id, CancelWatch(watch), reply)
             reply(WatchBroken(watch, oldest=0))
-        self._numbers.pop(node_id, None)
+        self._watch_numbers.pop(node_id, None)
 
     def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
         replica = self._open_replica
@@ -244,6 +258,7 @@ class StrongServer:
         if leader:
             answer(replica.store.revision, len(replica.store))
         else:
+            # The replica determines the revision and the number of keys in the background.
             replica.report_summary(answer)
 
     @property
@@ -304,7 +319,7 @@ class StrongServer:
         return self._leaderless_since is not None and now - self._leaderless_since > ALONE_S
 
     def restored(self) -> None:
-        """Use the new store that the member has built from a snapshot."""
+        """End all watches, and use the new store that the member has built from a snapshot."""
         if self._watches is not None:
             self._watches.restored(self._open_replica.store)
 
@@ -323,6 +338,8 @@ class StrongServer:
         if self._leases is None or self._key_expiry is None:
             self._key_expiry = None
             return
+        # Keys with a ttl have leases too. A checkpoint is a command that stores their ages, so that a new leader does
+        # not start their ttls again.
         checkpoint = self._key_expiry.handle_timeout(now)
         due = self._leases.due(now)
         if checkpoint is not None:
@@ -370,7 +387,7 @@ class WatchServer:
     def __init__(self, store: KeyValueStore) -> None:
         self._store = store
         self._reported_revision = store.revision
-        self._numbers = count(1)
+        self._new_numbers = count(1)
         self._watchers = Watchers()
         # Each watch's number maps to the first revision to report, and the function to call.
         self._callbacks: dict[int, tuple[int, OnChanges]] = {}
@@ -380,7 +397,7 @@ class WatchServer:
         events = self._store.events(since, watched) if since <= self._reported_revision else ()
         if isinstance(events, Compacted):
             return events
-        number = next(self._numbers)
+        number = next(self._new_numbers)
         self._watchers.add(number, watched)
         self._callbacks[number] = max(since, self._reported_revision + 1), notify
         notify(self._reported_revision, list(events))
@@ -416,7 +433,11 @@ class WatchServer:
                 notify(revision, wanted)
 
     def restored(self, store: KeyValueStore) -> None:
-        """End all watches, because the store was built from a snapshot and has no history."""
+        """End all watches, and serve new ones from ``store``.
+
+        A store that was restored from a snapshot has no history from which watches could continue. Callers that only
+        want to end the watches pass the current store.
+        """
         self._store = store
         self._reported_revision = store.revision
         ended = self._callbacks

@@ -166,6 +166,7 @@ class SimulatedSigner:
 class ControlProcess(MachineProcess):
     """Runs the membership machine of one node, and sends its messages as bytes over streams."""
 
+    # ``self.machine`` is the protocol's state machine. The simulated computer is ``self.host``.
     machine: Membership
 
     def __init__(
@@ -397,6 +398,7 @@ class SimulatedControl:
     def report_loads(self, loads: Loads) -> None:
         process = self._process
         process.machine.report(loads)
+        # An idle node sends heartbeats rarely, so bring forward the next one, which carries the loads.
         process.host.call(lambda now: process.perform_all(process.machine.hurry(now)))
 
     def loads_of(self, node_id: str) -> Loads:
@@ -410,6 +412,7 @@ class SimulatedControl:
         return 0.0
 
     def longest_stall_s(self) -> float:
+        """Return infinity as the upper bound, because a simulated node does not measure its stalls."""
         return float("inf")
 
     def may_be_busy(self, node_id: str) -> bool:

@@ -88,6 +88,7 @@ class SimulatedJournal:
     ) -> None:
         self._queue.append(JournalTask(work, done))
         if not self._committing:
+            # A task that ``may_wait`` is delayed, so that it can share the commit of a later one.
             self._host.after(IDLE_S if may_wait else 0.0, self._begin_transaction)
 
     def store(
@@ -114,6 +115,7 @@ class SimulatedJournal:
         return task.value  # type: ignore[return-value]  # it has no error, so this is what the work returned
 
     def report_loss(self, loss: JournalLoss) -> None:
+        """Report data that a task has dropped or found damaged. ``on_loss`` is called after the commit."""
         self._losses.append(loss)
 
     def close(self) -> None:

@@ -3,6 +3,10 @@
 A *register* holds the last retained value of one topic and key. The merger reads registers from *servers*, the nodes
 that access the weak store for it. For each shard it keeps a *cursor*, the position up to which it has read the server's
 changes. The agent is *behind* in a register if the stored value is newer than the last event it has received.
+
+Events of one publisher are ordered by their numbers, and those of different publishers by a server's clock. A stored
+value has that time, but a live event has only its publisher's timestamp. So the merger tracks how far the clocks of the
+publishers and of this node differ from the server's.
 """
 
 from __future__ import annotations
@@ -53,9 +57,9 @@ MAX_UNSTORED_KEYS: Final = 100_000
 class EventVersion(Struct, frozen=True, gc=False):
     """Identifies an event, and orders it like ``RetainedValue.supersedes``."""
 
-    id_prefix: str
+    id_prefix: str  # This identifies the publishing process and the topic.
     number: int
-    ordered_at_us: int
+    ordered_at_us: int  # This time is by the server's clock.
 
     def is_same(self, other: EventVersion) -> bool:
         return self.number == other.number and self.id_prefix == other.id_prefix
@@ -99,16 +103,21 @@ class RetainedMerger:
         self._changed: dict[RegisterId, None] = {}
         # The agent was behind in these registers at the last poll. Each maps to the last event received by then.
         self._behind: dict[RegisterId, EventVersion | None] = {}
-        self._forget_at = MAX_UNSTORED_KEYS
+        # ``_deliver_overdue`` prunes the dictionaries when one of them has more entries than this.
+        self._max_entries = MAX_UNSTORED_KEYS
         self._last_matched_topic = ""
         # The clock of the server that was read last is this far ahead of this node's.
-        self._offset_ms = 0
-        # For each publishing node, this has the time of its newest stored value, and how far its clock was behind then.
-        self._lags_ms: dict[str, tuple[int, int]] = {}
+        self._server_offset_ms = 0
+        # Each publishing node maps to (time of its newest stored value in us, how many ms its clock was behind then).
+        self._publisher_lags: dict[str, tuple[int, int]] = {}
+        # The mailbox holds this many bytes of stored values that the agent has not taken yet.
         self._unread_bytes = 0
 
     async def follow(self, pattern: str, joined: asyncio.Event, *, is_observer: bool) -> None:
-        """Read the stored values, before the agent joins. They are delivered once ``joined`` is set."""
+        """Read the stored values, before the agent subscribes. They are delivered once ``joined`` is set.
+
+        An observer, such as ``zmesh listen``, gets its messages through ``filter_observed`` instead.
+        """
         self.unfollow(pattern)
         if not is_observer:
             self.mailbox.filter_batch = self._filter_batch
@@ -208,7 +217,7 @@ class RetainedMerger:
             reply = await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors))
             if reply is None:
                 return False
-            self._offset_ms = self._channel.offset_ms(server)
+            self._server_offset_ms = self._channel.offset_ms(server)
             for value in reply.values:
                 self._take_stored(value)
             cursors = {shard: reply.cursors.get(shard, cursor) for shard, cursor in cursors.items()}
@@ -221,7 +230,7 @@ class RetainedMerger:
         # Each value shows how far its publisher's clock was behind the server's. Keep the newest such sample.
         lag_ms = value.ordered_at_us // 1000 - value.published_at_ms
         sample = value.ordered_at_us, lag_ms
-        self._lags_ms[value.node_id] = max(sample, self._lags_ms.get(value.node_id, sample))
+        self._publisher_lags[value.node_id] = max(sample, self._publisher_lags.get(value.node_id, sample))
 
         if register in self._stored and self._stored[register].value.supersedes(value):
             return
@@ -229,26 +238,29 @@ class RetainedMerger:
         version = EventVersion(id_prefix, value.number, value.ordered_at_us)
         self._stored[register] = _Stored(version, value)
         self._changed[register] = None
+        # If the agent has already received this event live, replace its estimated time with the stored one.
         if register in self._received and self._received[register].is_same(version):
             self._received[register] = version
 
     # -- filtering what the agent receives -----------------------------------------------------------------------------
 
     def _filter_batch(self, batch: Batch) -> None:
-        """The ``Mailbox.filter_batch`` of the agent. Only published messages have neither an origin nor a requester."""
+        """Remove outdated and repeated events from a batch that the agent's mailbox is about to deliver."""
+        # Only a batch of published messages has neither field. Each of its messages has an origin of its own.
         if batch.origin is None and batch.reply_to is None:
             messages = self._admit(batch.messages)
             batch.messages = iter(messages)
             batch.left = len(messages)
 
     async def filter_observed(self, items: AsyncIterator[T]) -> AsyncIterator[T]:
+        """Pass on an observer's items, except for outdated and repeated events."""
         async for item in items:
             if not isinstance(item, ReceivedMessage) or self._admit([item]):
                 yield item
 
     def _admit(self, messages: Iterable[ReceivedMessage]) -> list[ReceivedMessage]:
         """Return the messages that the agent should receive, and record them as received."""
-        now_ms = self._runtime.wall_ms() + self._offset_ms
+        now_ms = self._runtime.wall_ms() + self._server_offset_ms
         admitted = []
         for message in messages:
             origin = message._origin
@@ -262,7 +274,7 @@ class RetainedMerger:
                 continue
 
             # Estimate the event's time by the server's clock. It cannot be in the future, whatever its publisher says.
-            _, lag_ms = self._lags_ms.get(origin.node_id, (0, 0))
+            _, lag_ms = self._publisher_lags.get(origin.node_id, (0, 0))
             published_ms = message.timestamp + lag_ms
             version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
             if stored is not None and stored.version.is_same(version):
@@ -293,11 +305,11 @@ class RetainedMerger:
         if self._node.is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000):
             return False
         last = self._received.get(register)
-        now_ms = self._runtime.wall_ms() + self._offset_ms
+        now_ms = self._runtime.wall_ms() + self._server_offset_ms
         if last is None:
             return value.is_alive(now_ms)
-        # A value with a short ttl may expire between two polls. It is delivered anyway, so that the agent is not left
-        # with the older event that the value has replaced.
+        # A value with a short ttl may expire between two polls. It is still delivered for ``CORRECTION_MS`` after that,
+        # so that the agent is not left with the older event that the value has replaced.
         return version.follows(last) and value.is_alive(now_ms - CORRECTION_MS)
 
     def _deliver_overdue(self) -> None:
@@ -309,14 +321,14 @@ class RetainedMerger:
         self._behind = {register: self._received.get(register) for register in behind}
         self._changed = {}
         # To bound the memory, forget expired values, and the events of keys that have no stored value.
-        if max(len(self._received), len(self._stored), len(self._lags_ms)) > self._forget_at:
-            since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
+        if max(len(self._received), len(self._stored), len(self._publisher_lags)) > self._max_entries:
+            since_ms = self._runtime.wall_ms() + self._server_offset_ms - CORRECTION_MS
             self._stored = {
                 register: stored for register, stored in self._stored.items() if stored.value.is_alive(since_ms)
             }
             self._received = {register: last for register, last in self._received.items() if register in self._stored}
-            self._lags_ms = {}
-            self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
+            self._publisher_lags = {}
+            self._max_entries = len(self._stored) + MAX_UNSTORED_KEYS
 
     def _deliver(self, registers: list[RegisterId]) -> None:
         due = [self._stored[register] for register in registers if self._is_behind(register)]
@@ -346,6 +358,7 @@ class RetainedMerger:
             value.encoding,
             value.classes,
         )
+        # Decrypt the payload. The result is None if that fails, or if it lacks encryption that the policy requires.
         opened = opened_record(self._runtime, origin, message)
         if opened is None:
             # The loss is recorded, and another attempt would fail in the same way.
@@ -355,6 +368,8 @@ class RetainedMerger:
 
     def _put(self, messages: list[ReceivedMessage], size: int) -> None:
         if messages and not self.mailbox.closed:
+            # The merger acts as the batch's credit window: it gets ``credit_bytes`` back for each unread message that
+            # the agent takes.
             credit_bytes = size // len(messages)
             # Keep these two statements apart, because ``deliver`` may run handlers that call ``release``.
             unread = self.mailbox.deliver(Batch(iter(messages), len(messages), self, None, credit_bytes, None))

@@ -20,7 +20,8 @@ _FIRST_BUFFER_BYTES: Final = 15_000  # Microsoft recommends this size.
 _ERROR_BUFFER_OVERFLOW: Final = 111
 _ERROR_NO_DATA: Final = 232
 _IF_OPER_STATUS_UP: Final = 1
-# An address can be used if it is preferred or deprecated. That of an adapter without a network is tentative.
+# An address is usable if duplicate address detection (DAD) has marked it as deprecated (3) or preferred (4). The
+# address of an adapter without a network stays tentative.
 _VALID_DAD_STATES: Final = (3, 4)
 
 
@@ -67,8 +68,12 @@ class _UnicastAddress(ctypes.Structure):
 
 
 def adapter_addresses(*, are_connected: bool) -> list[tuple[str, str]]:
-    """Each IP address with the name of its adapter, such as "Wi-Fi". Raises ``OSError``."""
+    """Each IP address with the name of its adapter, such as "Wi-Fi". Raises ``OSError``.
+
+    With ``are_connected``, adapters that are down are left out.
+    """
     size = ULONG(_FIRST_BUFFER_BYTES)
+    # If the buffer is too small, the call sets ``size`` to what it needs.
     while True:
         table = ctypes.create_string_buffer(size.value)
         error = _iphlpapi.GetAdaptersAddresses(

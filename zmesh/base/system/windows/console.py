@@ -37,7 +37,7 @@ _ESCAPE_SEQUENCE_MODES: Final = 0x1 | 0x4  # ENABLE_PROCESSED_OUTPUT and ENABLE_
 # An ``INPUT_RECORD`` has its type, and for a key: whether it is down, its repetitions, its code, and its character.
 _INPUT_RECORD: Final = struct.Struct("<H2xiHH2x2s4x")
 _KEY_EVENT: Final = 0x1
-_VK_MENU: Final = 0x12
+_VK_MENU: Final = 0x12  # Windows calls the Alt key "menu".
 _KEY_SEQUENCES: Final = {
     0x0D: "\n",  # VK_RETURN
     0x23: "\x1b[F",  # VK_END
@@ -105,6 +105,7 @@ class _PollingReader:
         self._decoder = codecs.getincrementaldecoder("utf-16-le")("replace")
 
     def read(self) -> bytes | None:
+        """Wait for the next bytes. Returns ``b""`` at the end of the input, and None after ``stop``."""
         try:
             is_console = _console_mode(self._descriptor) is not None
             is_pipe = stat.S_ISFIFO(os.fstat(self._descriptor).st_mode)

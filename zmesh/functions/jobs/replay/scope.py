@@ -11,6 +11,8 @@ A job resumes after a crash by *replay*: its function runs again from the top, a
 
 ``_run`` ties the last four together. If the history cannot be replayed safely, the job is *blocked*: it stops until its
 code is rolled back, or an operator lets it continue.
+
+An *attempt* is one run of the whole job, and a *try* is one run of a single operation.
 """
 
 from __future__ import annotations
@@ -47,7 +49,16 @@ class Unstorable(Exception):
 
 
 class Work(JobOperation):
-    """An operation that can be executed, or restored from its recorded result."""
+    """An operation that can be executed, or restored from its recorded result.
+
+    ``Scope`` relies on these inherited attributes:
+
+    - ``call``: what the job's code has asked for, such as a step's function and arguments.
+    - ``identity``: the call's name in the history, and its *origin*, which says which task has made the call.
+    - ``opened``: the history entry, if any, that says that the operation has begun, and lets it resume.
+    - ``entry``: the history entry with the operation's outcome, once that is known.
+    - ``changes``: records how a step modifies its arguments, so that a replay can modify them in the same way.
+    """
 
     # The next two attributes are set only if the operation is a step.
     step: Step | None = None
@@ -82,14 +93,18 @@ class Scope:
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
         self.attempt = attempt
+        # The journal writes history entries to the Raft store in batches. While it ``is_behind``, it has writes that
+        # must be stored before the job's code continues. ``add_barrier`` queues such a write.
         self._journal = attempt.journal
+        # The lifecycle knows whether the attempt is over, and can block the job.
         self._lifecycle = attempt.lifecycle
         self._slot = attempt.slot
         self._parent = parent
         self._step = step
         self._is_set_up = False
-        # Any of the job's threads may ask for a key, and so be the first to need the scope's history.
+        # Any of the job's threads may call ``take_key``, and so be the first to need the scope's history.
         self._lock: threading.RLock = threading.RLock() if parent is None else parent._lock
+        # These objects were passed to steps, and are watched for modifications.
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         # The scope of the job's function has an empty id.
         self.id = "" if step is None else step.scope_id
@@ -106,6 +121,7 @@ class Scope:
         with self._lock:
             if not self._is_set_up:
                 parent = None if self._parent is None else self._parent._recorder
+                # The recorder creates history entries. Its ``calls`` decides which recorded call a new call repeats.
                 self._recorder: Recorder = Recorder(self.attempt, parent, self._step, self._tasks)
                 self._calls = self._recorder.calls
                 self._driver = Driver(self.attempt, self._recorder, self._tasks)
@@ -144,7 +160,8 @@ class Scope:
         """Return a new id for a child job, which a replay can reproduce.
 
         The id is a hash of this scope's key, ``identity``, and the number of earlier calls with the same ``identity``.
-        The id is not recorded, so a replay must make those calls in the same order.
+        The id is not recorded, so a replay must make those calls in the same order. Here, ``identity`` is not an
+        operation's attribute, but the bytes that describe the child.
         """
         self._set_up()
         self._lifecycle.call_on_loop(self._recorder.store_step_name_soon)
@@ -166,11 +183,13 @@ class Scope:
         If several tasks are running, the key is recorded, so that a replay gives each task the same key again.
         """
         self._set_up()
+        # Taking a key is itself an operation, whose name in the history serves as the key.
         key = JobOperation()
         key.kind = OperationKind.KEY
         key.title = key.label = repr(name)
         key.call = Call(b"key " + name.encode(errors="replace"))
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
+        # Histories of older versions lack origins (``has_origins``), and always rely on that order.
         key.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
         with self._lock:
             key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
@@ -200,6 +219,7 @@ class Scope:
         return not self._is_set_up or self._recorder.rewind(error)
 
     def unreplayed(self) -> list[Entry]:
+        """Return the history entries that the scope's code has not reached yet."""
         return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
 
     def is_replaying(self) -> bool:
@@ -310,6 +330,7 @@ class Scope:
         """Complete the operation's identity, and return the history entry that has its outcome, or None."""
         if not operation.identity.name.text:
             # The operation could match several recorded calls. Wait until ``Driver`` has chosen one, or none.
+            # ``park`` suspends the operation until the driver resumes it.
             self._driver.postpone(operation)
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
@@ -319,7 +340,9 @@ class Scope:
             self._reuse_late_result(operation, entry)
             return None
 
-        # An approximate match may have given this call's recorded outcome to an earlier call.
+        # A replay tolerates arguments that differ only in what looks like a random id. So an earlier, similar call may
+        # have received this call's outcome by mistake. That is checked for calls with a ``binding``, whose arguments
+        # must agree with recorded checksums.
         misdelivered = self._calls.find_misdelivered(operation.identity, entry) if operation.call.binding else None
         if misdelivered is not None:
             await self._block_for_misdelivery(operation, misdelivered)
@@ -380,6 +403,7 @@ class Scope:
 
         ``missing`` describes the part of the exception that was not recorded. This method is thread-safe.
         """
+        # ``may_diverge`` means that an operator has already unblocked the job.
         if self.attempt.may_diverge or self._lifecycle.is_over:
             return
         reason = (
@@ -397,10 +421,12 @@ class Scope:
         operation.began_ms = self.attempt.runtime.wall_ms()
         if operation.opened is not None:
             operation.began_ms = operation.opened.step.began_ms
+            # If ``Job.steps`` lists the resumed operation, it already counts toward the job's limit of steps.
             operation.is_counted = operation.opened.is_listed
 
         self._driver.running += 1
         try:
+            # While draining, the job's own scope (with the empty id) starts nothing new, but running steps continue.
             if self._slot.is_draining and not self.id:
                 async with self._slot.waiting():
                     # This attempt is ending, so block until it is stopped. The next attempt runs the operation.

@@ -59,7 +59,9 @@ class HeldEvents:
         self._is_holding = True
         self.release_later()
         targets = (decode_target(copy.target) for copy in copies if copy.target)
+        # These queue groups get the event now, so they must not get the held copy too.
         served = tuple((target.pattern, target.name) for target in targets if isinstance(target, GroupQueue))
+        # ``work_of`` counts the outbox's unfinished messages for an agent id, which here are the held events.
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
             # Report an incident instead of raising. An exception would keep the event from the known groups too, and
             # would stop a program that runs in a minority partition.
@@ -70,6 +72,7 @@ class HeldEvents:
             )
             self._runtime.incidents.begin(IncidentKind.GROUPS_CUT_OFF, source=SOURCE, reason=reason)
             count, _ = self._not_held.get((from_agent, topic, served), (0, 0))
+            # To bound the memory, a full table only updates the counts that it already has.
             if count or len(self._not_held) < MAX_HELD:
                 self._not_held[from_agent, topic, served] = count + 1, self._runtime.wall_ms()
             return None
@@ -85,6 +88,7 @@ class HeldEvents:
         while self._is_holding or self._durable.work_of(HELD):
             await self._directory.wait_until_connected()
             await asyncio.sleep(SETTLING_S)
+            # Wait until this node receives the directory from the nodes that pass it on.
             await self._directory.learn()
             if self._durable.outbox is not None and not self._directory.is_cut_off:
                 self._is_holding = False

@@ -147,15 +147,17 @@ class DeadLetterTable:
         return [span for span in spans if span is not None]
 
     def store_expiries(self, connection: sqlite3.Connection, expiries: Mapping[str, int]) -> None:
+        """Update the expiry times of dead letters. ``expiries`` maps message ids to their new ``expires_ms``."""
         for letter, listed, _ in self.all(connection):
             if listed.expires_ms and listed.message_id in expiries:
                 for span in self.read(connection, [letter]):
                     span.expires_ms = expiries[span.message_id]
-                    _, head, _ = pack_row(span.row >> NUMBER_BITS, span)
+                    sequence_id = span.row >> NUMBER_BITS
+                    _, head, _ = pack_row(sequence_id, span)
                     connection.execute("UPDATE dead_letters SET head = ? WHERE letter = ?", (head, letter))
 
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
-        """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
+        """Remove a letter. Returns its (row number, head, payload), or None if the letter is missing or damaged."""
         query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
         self._cached_totals = None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():

@@ -6,7 +6,14 @@ tracks consecutive messages to one member together, as a *run* (``QueuedRun``). 
 when they need individual treatment, such as redelivery.
 
 An ``Outbox`` sends *records* to one node, and numbers them. Each message is one record. Its *envelope* is the payload,
-preceded by the group's name and the key.
+preceded by the topic's name and the message's key.
+
+A *queue group* is a set of subscribers, its *members*, that share the messages of a topic. In the code, ``group`` is
+the topic's name, ``queue`` identifies the queue group, and a ``Destination`` is a member. A member has *room* if the
+link to its node has credit (``Outbox.budget``), and its mailbox is not full.
+
+A message is first *acknowledged*, when the member's node has received it. Later that node reports its *outcome*: that
+it was handled, or why it was not.
 """
 
 from __future__ import annotations
@@ -67,7 +74,9 @@ class QueueSender:
         self._registry = registry
         self._router = router
         self._requests = plane.requests
+        # This function waits for room, appends a message to its outbox, and returns the record's number.
         self._append = append
+        # This object asks receivers for outcomes. It calls ``on_outcomes``, ``unanswered`` and ``failed`` in return.
         self._status = plane.dispatcher.delivery_status
 
         # -- the messages in flight
@@ -81,6 +90,7 @@ class QueueSender:
         # This maps a topic's name to its model, which is a message of normal priority without a key or trace headers. A
         # model is valid for one iteration of the event loop. Its envelope lacks the payload, and its destination is set
         # only if there is no other member to choose.
+        # The slow path, in ``queue_groups.py``, adds the models.
         self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
@@ -93,7 +103,8 @@ class QueueSender:
         # -- shutdown
         # This is set once this node has left the mesh.
         self.has_left = False
-        # While this node is leaving, its deferred messages are sent even to members whose mailboxes are full.
+        # ``DeferredMessages`` holds messages that wait for a queue group. It sets this flag while the node is leaving,
+        # so that they are sent even to members whose mailboxes are full.
         self.is_handing_over = False
 
         # -- backpressure and stalled members
@@ -305,6 +316,7 @@ class QueueSender:
         for member, its_messages in held.items():
             if before.get(member) is its_messages[0]:
                 self._reclaim(member, its_messages)
+        # For the timers, ``now`` means as soon as this check's spacing allows, which is after ``STALL_CHECK_S``.
         return now if self._unhandled else inf
 
     def _reclaim(self, member: Destination, messages: Sequence[QueuedMessage]) -> None:
@@ -313,6 +325,7 @@ class QueueSender:
         A hung member loses half of its messages at each check. A member that is only slow keeps enough to stay busy.
         """
         node = self._registry.table.nodes.get(member.node_id)
+        # Nodes before version 0.7 cannot return messages.
         if node is None or not node.record.is_revision_7:
             return
         to_return = messages[self._fair_share(member, messages) :]
@@ -367,8 +380,9 @@ class QueueSender:
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
         """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet.
 
-        This is called when the receiver has forgotten this node's status requests. If asked again, it would report the
-        messages that it has returned as handled. So messages that it was asked to return are redelivered instead.
+        The receiver has forgotten this node's status requests, so the caller is about to repeat them. That is unsafe
+        for a message that ``_reclaim`` has asked back: if the receiver has given it up, it would now report it as
+        handled, and the message would be lost. Such messages are redelivered here, and left out of the result.
         """
         sent = self._split_runs(outbox)
         for number in [number for number, message in sent.items() if message.is_reclaimed]:
@@ -432,6 +446,7 @@ class QueueSender:
         return any(link is not None and link.is_reachable for link in links)
 
     def unacknowledged(self) -> Counter[str]:
+        """Count, for each node, the messages that it has not acknowledged."""
         counts: Counter[str] = Counter()
         for outbox in self._sent | self._runs | self._sent_to_dead_nodes:
             counts.update(outbox.origin.node_id for _ in self._unacknowledged_in(outbox))
@@ -544,7 +559,7 @@ class QueuedMessage(Struct, eq=False):
     """A message on its way to a member of one queue."""
 
     requests: OpenRequests
-    queue: tuple[str, str]
+    queue: tuple[str, str]  # The pair has the subscribed topic or pattern, and the queue group's name.
     group: str
     from_agent: int
     # The envelope is the payload, preceded by the group's name and the key.

@@ -50,7 +50,10 @@ class DigestHistory:
         self._received: dict[int, tuple[int, CausalContext]] = {}
 
     def abbreviate(self, digest: Digest, serial: int, many_writers: int) -> Digest:
-        """Replace each long context with the entries that have grown since it was last sent."""
+        """Replace each long context with the entries that have grown since it was last sent.
+
+        A context is long if it has more than ``many_writers`` entries.
+        """
         shards = []
         bases = {}
         for shard_digest in digest.shards:
@@ -133,6 +136,7 @@ def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
     """
     if item.kind != ItemKind.VERSIONED:
         return item
+    # The edits apply to the item's clock, name and value, which ``encode_history`` encodes together.
     data = encode_history(item)
     edits = encode_edits(list(_find_edits(encode_history(base), data)))
     if len(edits) > MAX_VALUE_BYTES:
