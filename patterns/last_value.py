@@ -46,6 +46,7 @@ class _LastValueCache(Listener[None]):
         context: Context | None = None,
     ) -> None:
         check_counts(max_topics=max_topics)
+        # The random number identifies this run, so that subscribers notice a restart.
         publisher = NumberedPublisherMachine(
             secrets.randbits(64), keeps_last=True, kept_bytes=kept_bytes, heartbeat_s=heartbeat_s
         )
@@ -89,6 +90,7 @@ class LastValueMachine(PatternMachine[Any]):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         if socket != SOURCES:
             return self._publisher.receive(now, socket, frames)
+        # The first frame is the topic. Two first bytes are reserved for the publisher's own messages.
         if len(frames) < 2 or frames[0][:1] in (HEARTBEAT, PRIVATE):
             self.refused += 1
             return []

@@ -82,6 +82,7 @@ class _Pipeline(Listener[TaskDone]):
         self._at_once = at_once
         self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
         self._codec = codec_of(codec, max_frame_bytes)
+        # These are the tasks of the current ``results`` call, by number. Late answers to earlier calls are ignored.
         self._unfinished: dict[bytes, Task] = {}
         config = SocketConfig(
             zmq.ROUTER,
@@ -173,6 +174,7 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
 
         A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
         """
+        # After a ``break`` out of an earlier ``results``, give the event loop a moment to close that generator.
         await until_free(lambda: bool(self._unfinished))
         self._check_idle()
         source = iter(tasks)
@@ -200,6 +202,7 @@ class PipelineMachine(WorkerQueueMachine):
         return ACCEPTS_ERRORS + self._number.to_bytes(8, "big")
 
     def add(self, now: float, number: bytes, frames: Frames) -> list[Effect[Any]]:
+        # A pipeline has only one service, whose name is b"".
         return self.add_request(now, b"", [number], frames)
 
     def drop_waiting(self, now: float) -> list[Effect[Any]]:

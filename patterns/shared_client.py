@@ -196,9 +196,13 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     An *attempt* is one period of ``timeout_s``, and a *transmission* is one send. Their numbers can differ, because a
     reconnect resends requests in the middle of their attempts.
+
+    ``tries`` limits both, but a request's ``tries_left`` counts only attempts. The machine does no I/O: a *driver* owns
+    the socket, calls these methods, and carries out the effects that they return. A ``ticket`` identifies the call that
+    waits for a request's outcome.
     """
 
-    wants_health = True
+    wants_health = True  # The driver reports the state of the connection to ``update_health``.
 
     def __init__(self, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
         check_times(timeout_s=timeout_s)
@@ -209,9 +213,10 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         # Requests are keyed by number, and ordered by retry time.
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
+        # This tracks which replies can still arrive. Its ``overflow`` lists the requests that ``unsent`` has deferred.
         self._connection = ServerConnection(SERVER)
         # This is the time of the first timeout since the server was last heard.
-        self._overdue_at = -math.inf
+        self._first_timeout_at = -math.inf
         # This is the last time that a message arrived, a large message made progress, or the client reconnected.
         self._heard_at = 0.0
         self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
@@ -244,6 +249,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         return effects
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        """Defer a request that did not fit into the socket's queue, until a reply suggests that there is room."""
         request = self._requests.get(frames[0])
         if request is not None:
             self._connection.defer(frames[0], request)
@@ -253,6 +259,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self._connection.health = health
 
     def progress(self, now: float, progress: Progress) -> None:
+        """Postpone the timeouts of the requests that wait for a large message, which is still in transit."""
         for number in delayed_requests(self._requests, progress, self._answered_sent_at):
             self._heard_at = now
             self._requests[number].retry_at = now + self._timeout_s
@@ -266,6 +273,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             due.append((number, request))
 
         effects: list[Effect[list[bytes]]] = []
+        # The connection is suspect if nothing was heard during the whole attempt of some request.
         was_silent_throughout = any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due)
         if was_silent_throughout:
             effects = self._handle_silence(now)
@@ -286,9 +294,9 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         A connection through a proxy can look alive forever, so the reconnect is delayed by at most the total time of
         one request's attempts.
         """
-        if self._overdue_at <= self._heard_at:
-            self._overdue_at = now
-        if now < self._overdue_at + self._tries * self._timeout_s:
+        if self._first_timeout_at <= self._heard_at:
+            self._first_timeout_at = now
+        if now < self._first_timeout_at + self._tries * self._timeout_s:
             for request in self._requests.values():
                 has_time = request.tries_left or request.retry_at > now
                 cannot_be_resent = len(request.transmissions) >= self._tries
@@ -314,10 +322,12 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             self._connection.overflow.pop(number, None)
         limit = self._tries
         if request.tries_left and len(request.transmissions) > 1:
-            # After its first resend, a request saves one try for its last attempt, in case the server is restarted.
+            # Reconnects could use up all transmissions while the server is still restarting. So a request that has been
+            # resent once saves one transmission for its last attempt.
             limit -= 1
         if len(request.transmissions) >= limit:
             return []
+        # A transmission maps socket names to send times. This client has only one socket.
         request.transmissions.append({SERVER: now})
         return [SendMessage(SERVER, request.frames)]
 

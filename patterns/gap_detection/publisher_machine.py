@@ -2,6 +2,9 @@
 
 The publisher keeps no record of its subscribers. Each query carries the identity of its sender, and the answer goes to
 that subscriber's *private topic*, to which nobody else subscribes. ``HeaderKind`` explains the kinds of answers.
+
+There are two queries. In a *repair*, ``name`` is a topic, and ``number`` is the first message to retransmit. In a query
+for the topic list, ``name`` is a prefix, and ``number`` is the offset of the page.
 """
 
 from __future__ import annotations
@@ -141,8 +144,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         prefixes = tuple(prefix for prefix, sockets in self._possibly_plain_subscribers.items() if sockets)
         self._possibly_plain_subscribers.clear()
         if prefixes:
-            late = [topic for topic in self._topics if topic.startswith(prefixes)]
-            self._topics_to_republish = iter(dict.fromkeys([*self._topics_to_republish, *late]))
+            matching = [topic for topic in self._topics if topic.startswith(prefixes)]
+            self._topics_to_republish = iter(dict.fromkeys([*self._topics_to_republish, *matching]))
         effects: list[Effect[Any]] = []
         for topic in islice(self._topics_to_republish, PAGE_LENGTH):
             entry = self._topics[topic]

@@ -13,10 +13,12 @@ from zmesh.patterns.machine.protocol import Frames
 # window also limits the number of messages.
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 MESSAGE_OVERHEAD_BYTES: Final = 4096
+# A receiver grants new credit whenever its user has read this much.
 CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 4
 
 MAX_NAME_BYTES: Final = 255
 
+# A *bare* peer is a plain DEALER socket, which has no session. Its heartbeat is an empty message.
 BARE_HEARTBEAT: Final = b""
 # Every message of a session starts with the marker, so the hub never mistakes a reconnected peer for a bare DEALER.
 MARKER: Final = b"\xffzhub1\xff"
@@ -32,7 +34,7 @@ REFUSE: Final = MARKER + b"X"  # The hub refuses the peer for good.
 BYE: Final = MARKER + b"B"  # The sender is closing.
 # A single frame up to this size is appended to its command, because a copy costs less than a second frame.
 MAX_INLINE_BYTES: Final = 1000
-MIN_FRAME_LIMIT_BYTES: Final = 1024
+MIN_FRAME_LIMIT_BYTES: Final = 1024  # The user's ``max_frame_bytes`` must be at least this.
 ID_BYTES: Final = 8
 # These are the number of messages received, and the bytes that the user has read.
 _COUNTERS: Final = struct.Struct("!QQ")

@@ -166,6 +166,7 @@ class CommandContext:
 
     def why_missing(self) -> str:
         """Return a clause to append to an "unknown agent" error if a connection problem may explain it, or else ""."""
+        # These kinds of incidents mean that connections to a peer work in at most one direction.
         kinds = ("not_dialled", "one_sided", "no_path")
         for problem in self.network.problems():
             if problem.kind in kinds:

@@ -1,4 +1,4 @@
-"""The connections of an attached blocking client.
+"""The connections of an *attached* blocking client, which uses a running node through a Unix socket.
 
 A thread takes a connection from the pool for one call, map or stream, and reads and writes it itself. So there is no
 reader thread and no lock, and greenlets work like threads. A connection with open calls is closed instead of returned,
@@ -121,7 +121,9 @@ class AttachedSession:
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
         if max(request.op.rules.since, request.min_version) > connection.version:
-            self.poll()  # The node may have been upgraded while this connection was idle.
+            # The node is too old for this request, but may have been upgraded while this connection was idle. A read
+            # reveals whether the connection has ended.
+            self.poll()
         call, data = connection.begin(request, limits, self._on_progress)
         is_sent = connection.is_usable and self.send(data, call)
         if not is_sent and not call.is_done:

@@ -18,7 +18,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 MIDDLEWARE_ATTRIBUTE: Final = "_zmesh_middleware"
-_RETURNED: Final = object()
+_RETURNED: Final = object()  # ``next`` gives this default when a middleware has returned instead of yielding.
 
 
 @exported_from("zmesh")
@@ -122,6 +122,7 @@ class MiddlewareChain:
     def _run_in_thread(self, info: CallInfo, call: Call) -> Any:
         with self._sync_entered(info):
             result = call()
+        # A sync decorator may return a coroutine. Wrap it, so that the middleware also runs when it is awaited.
         return self._run_on_loop(info, lambda: result) if inspect.isawaitable(result) else result
 
     async def stream(
@@ -145,7 +146,7 @@ class MiddlewareChain:
                 if source is None:
                     return
                 # The sync function has returned an async source of items, so continue on the event loop.
-                call = partial(getattr, source, "value")
+                call = partial(getattr, source, "value")  # The new call only returns ``source.value``.
             with self._sync_entered(info):
                 async with aclosing(items_of(call)) as items:
                     async for item in items:

@@ -86,6 +86,13 @@ class Signature:
 
     The parameters become the fields of a generated ``Struct``, so msgspec decodes and validates all arguments in one
     pass. Each method tries that fast path first, and takes a slower one only for JSON or to explain an error.
+
+    A *hint* is an evaluated annotation. ``resolve`` turns it into a ``graph.Type``, from which a ``Reader`` and a
+    ``Writer`` are made. Their ``quickly`` is the fast path. Their ``read`` and ``write`` are the slow one, and raise a
+    ``Mismatch`` that names the faulty field.
+
+    A caller can mark a call as *declared only*, with the first byte ``wire.DECLARED_ONLY``. Class names in its
+    arguments then select no subclasses, and its result has only the fields of the annotated type.
     """
 
     def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
@@ -139,7 +146,7 @@ class Signature:
     def _init_arguments_codec(self) -> None:
         """Generate a ``Struct`` with one field for each parameter, and create its reader and writer."""
         fields = [
-            (parameter.name, self._type_of(parameter, self.hints[parameter.name]), _default(parameter))
+            (parameter.name, self._checked_field_type(parameter, self.hints[parameter.name]), _default(parameter))
             for parameter in self.parameters
         ]
         self._struct = msgspec.defstruct(
@@ -147,20 +154,21 @@ class Signature:
         )
         arguments = self._resolved_arguments({name: hint for name, hint, _ in fields})
         self._arguments_type = arguments
+        # The server reads the arguments into the struct. A caller writes them from a dict, which may omit some.
         self._arguments = Reader(arguments)
         self._arguments_writer = Writer(arguments.as_typed_dict())
-        self._write_arguments = self._arguments_writer.quickly
+        self._write_arguments_quickly = self._arguments_writer.quickly
 
     def _init_result(self, declared: inspect.Signature, layers: Sequence[Any]) -> None:
         """Decide whether the function is a stream, and create the reader and writer of its result or of its items."""
         result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
-        self._returns = result
-        stream = _without_metadata(result)
-        returns = typing.get_origin(stream) or stream
+        self._return_hint = result
+        bare_hint = _without_metadata(result)
+        origin = typing.get_origin(bare_hint) or bare_hint
         yields = any(inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer) for layer in layers)
-        self.is_stream = yields or returns in _STREAMS
-        if returns in _STREAMS:
-            item_types = typing.get_args(stream)
+        self.is_stream = yields or origin in _STREAMS
+        if origin in _STREAMS:
+            item_types = typing.get_args(bare_hint)
             result = item_types[0] if item_types else Any
 
         result_type = _resolved(result, self._namespace, self.name, "the result")
@@ -168,7 +176,7 @@ class Signature:
         self._result_writer = Writer(result_type)
         self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
 
-    def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
+    def _checked_field_type(self, parameter: inspect.Parameter, hint: Any) -> Any:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             stars = str(parameter).partition(parameter.name)[0]
             remedy = "take a list or a dict instead" if stars else "remove the / that makes it positional-only"
@@ -206,9 +214,9 @@ class Signature:
         parameters = [parameter.replace(annotation=self.hints[parameter.name]) for parameter in self.parameters]
         # With ``n: int = pydantic.Field()``, a required parameter may follow an optional one.
         with suppress(ValueError):
-            return inspect.Signature(parameters, return_annotation=self._returns)
+            return inspect.Signature(parameters, return_annotation=self._return_hint)
         by_keyword = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
-        return inspect.Signature(by_keyword, return_annotation=self._returns)
+        return inspect.Signature(by_keyword, return_annotation=self._return_hint)
 
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Encode only what the caller passes, so that the server's defaults apply. Raises ``InvalidArguments``."""
@@ -219,7 +227,7 @@ class Signature:
         if count == 1 and names:
             named = {names[0]: args[0], **kwargs}
         else:
-            named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # a keyword doubles the time
+            named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # strict= doubles the time
 
         # If an argument has got lost, it was given twice, or there were too many.
         if len(named) != count + len(kwargs):
@@ -231,7 +239,7 @@ class Signature:
                 self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
             )
         try:
-            return self._write_arguments(named)
+            return self._write_arguments_quickly(named)
         except (Mismatch, *UNWRITABLE):
             pass
         return pack_named(self.name, named, self._arguments_writer.write)
@@ -292,6 +300,7 @@ class Signature:
 
     def restore_arguments(self, data: Payload) -> dict[str, Any]:
         """The arguments from ``record_arguments``, or from the payload of a call. Raises ``InvalidArguments``."""
+        # A *snapshot* is the format in which jobs record values.
         if not wire.is_snapshot(data):
             return self.read_arguments(data)
         try:
@@ -308,11 +317,13 @@ class Signature:
 
     @cached_property
     def _recorded_arguments(self) -> Reader:
+        """Records and restores a job's arguments, as a dict instead of the ``Struct``."""
         return Reader(typing.cast("graph.Record", self._arguments.type).as_typed_dict())
 
     def write_reply(self, value: object, call: Payload) -> bytes:
         """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
-        # An ordinary call begins like a MessagePack map. JSON begins with a lower byte.
+        # The first byte tells the forms apart. JSON begins below 0x80, and an ordinary call's MessagePack map at or
+        # above it. ``DECLARED_ONLY`` is the highest header that a map can have.
         is_ordinary = call and 0x80 <= call[0] < wire.DECLARED_ONLY
         if is_ordinary and not self._checks_result:
             try:

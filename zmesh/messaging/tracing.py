@@ -50,9 +50,11 @@ EVERYBODY: Final = "everybody"
 TraceHeaders = dict[str, str]
 # A destination is an agent, a capability, a group, or None for all agents.
 Destination = int | Capability | str | None
-# A batch of received messages normally has one set of headers. Two sentinels, which are compared by identity, mark the
-# other cases: its messages have no trace, or each belongs to a different unsampled trace.
+# A mailbox receives messages in batches, which normally have one set of headers. In two cases, a batch has a sentinel
+# instead, which is compared by identity. With the first, its messages have no trace.
 NO_TRACE: Final[TraceHeaders] = {}
+# With the second, each message has its own unsampled trace (see ``UnsampledTrace``). The mailbox then calls
+# ``switch_to_trace_of`` for each message.
 OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}
 # This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
 CLASSES_HEADER: Final = "zmesh-classes"
@@ -195,6 +197,7 @@ class Tracing:
             return None
         otel_context = _current_context()
         if span is not None:
+            # No other message has these headers, so they are marked as ``UnsampledTrace`` if they qualify.
             return _headers_of(span, otel_context, UnsampledTrace)
         if not otel_context:
             return None
@@ -283,6 +286,7 @@ class Tracing:
     def shared_scope(self, headers: TraceHeaders) -> TraceScope | None:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
         if headers is OWN_TRACES:
+            # These traces are unsampled. They need spans only if the sampler may record a child of an unsampled span.
             return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
         known = self._context_for_receiving(headers)
         return TraceScope(known.otel_context) if known.is_dropped or self._tracer is None else None
@@ -406,6 +410,7 @@ class Tracing:
             return None
         to = message.group if message.group is not None else message.to_agent
         kind = _SERVER if is_request else _CONSUMER
+        # The operation, "process" or "receive", is also OpenTelemetry's name for its type.
         span = self._start(operation, operation, to, kind, message.payload, parent.otel_context, message.from_agent)
         if span is not None and span.is_recording():
             span.set_attribute("zmesh.from_node", message.sender_node or self._node_id)
@@ -428,6 +433,7 @@ class Tracing:
             to = to.name
         # The user's arguments are not validated yet. Invalid ones may be unhashable, so they bypass the cache.
         is_valid = type(from_agent) is int and (type(to) in (int, str) or to is None)
+        # ``__wrapped__`` is the function without its cache.
         describe = _description if is_valid else _description.__wrapped__
         name, attributes = describe(self._node_id, operation, operation_type, to, from_agent)
         size = len(payload) if isinstance(payload, _BUFFERS) else 0

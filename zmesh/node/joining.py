@@ -79,6 +79,7 @@ class Joiner:
             # Otherwise one seed may merely be outdated, and the others can still answer.
             if (refused.done() or self._home.is_alone()) and self._registry.is_alone:
                 await self._check_other_mesh(seeds, allow_other_mesh=allow_other_mesh)
+            # Keep waiting for a member, unless all seeds have refused and the caller accepts that.
             if not (refused.done() and allow_other_mesh):
                 await found
         except RequestTimeout:
@@ -108,6 +109,7 @@ class Joiner:
         try:
             await self._registry.table.wait_for_peer(self._timeout_s)
         except RequestTimeout:
+            # ``awaited`` lists the nodes that were found, but are not in the registry yet.
             if not self._control.awaited():
                 raise
             # A node has been found, so wait longer: over a slow link, a handshake takes several seconds.

@@ -177,6 +177,7 @@ class TlsStream:
         set_no_delay(connection)
         limit_unacknowledged(connection, UNACKED_MS)
         keep_alive(connection, *(BEHIND_NAT_KEEPALIVE if is_behind_nat else ()))
+        # Descriptors that are opened without ZeroMQ are registered, so that a forked child does not keep them open.
         direct_descriptors.add(self.descriptor)
 
     # -- the handshake -------------------------------------------------------------------------------------------------
@@ -450,11 +451,13 @@ class _IncomingTls(IncomingConnection):
                 # The remaining frames must still be read after an interrupt in a handler, or after a bug.
                 self._continue_reading_soon()
                 raise
+            # Stop early if the connections together have used up the reading time of this iteration of the loop.
             if not has_more or is_reading_overdue(count):
                 return has_more
         return True
 
     def read_all(self) -> None:
+        """Handle the frames that have arrived, without returning to the event loop in between."""
         # The amount is limited, so that a node that never stops sending cannot block the others.
         allowed = READ_ALL_BYTES
         while self.is_open and not self._awaited_marker:
@@ -495,8 +498,8 @@ def tls_socket(data_socket: zmq.Socket[bytes], base_port: int) -> socket.socket 
 def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None:
     """Listen on a free port among the ``ports`` that begin at ``base_port``. Returns None if all are taken.
 
-    It tries the last port first, because another node's ports may begin directly after the four of this one. The port
-    after these four is for pairing.
+    The first ``PORTS_PER_NODE`` ports and the pairing port after them are reserved. The others are tried from the last
+    one down, because another node's ports may begin directly after the reserved ones.
     """
     for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + ports, 65_536))):
         try:

@@ -1,4 +1,9 @@
-"""``PatternSocket``, which wraps a ZeroMQ socket and tracks the state of its connections."""
+"""``PatternSocket``, which wraps a ZeroMQ socket and tracks the state of its connections.
+
+A pattern has a *machine*, which holds its logic and does no I/O, and a *driver*, which moves messages between the
+machine and its sockets. ZeroMQ delivers only whole messages, so a slow transfer of a large one looks like silence. A
+*meter* therefore counts the bytes on a connection, so that the machine can postpone its timeouts.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +87,7 @@ class PatternSocket:
         self._send_buffer: SendBuffer | None = None
         self._warn_of_duplicate_ids_at = 0.0
         self._warn_of_drops_at = 0.0
-        self._owner = owner
+        self._owner = owner  # Warnings name this as the user of the socket.
         # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
         listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
         if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
@@ -123,6 +128,7 @@ class PatternSocket:
 
     def _prepare_sending(self) -> None:
         self._send_to_socket = sender_of(self.socket)
+        # A user who sets ``SNDHWM`` has chosen the queue's limit, so no buffer is added to it.
         if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
             is_router = self.config.kind == zmq.ROUTER
             self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
@@ -134,6 +140,7 @@ class PatternSocket:
         self.receive = self._new_receiver()
         self._receive_from_socket = self.receive
         self.wants_next_message = True
+        # A user who sets ``RCVHWM`` has chosen the queue's limit, so no backlog is added to it.
         if self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
@@ -144,6 +151,8 @@ class PatternSocket:
         config = self.config
         # For the meters, the function records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
+        # With ``is_named``, each routing id carries the name of its authenticated client. With ``gives_views``, a large
+        # last frame is received as a memoryview.
         is_named = config.names_callers and config.authenticates
         if recent_senders is not None and not is_named and not config.gives_views:
             return router_receiver_of(self.socket, config.longest_frame, recent_senders)
@@ -164,6 +173,7 @@ class PatternSocket:
                 self._send_buffer.flush_for(self.config.linger_ms / 1000)
         for status in self._endpoint_statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
+                # This records a fault if the connection attempt has never finished.
                 status.check_established()
             status.reset()
         self._close_monitor()
@@ -267,6 +277,7 @@ class PatternSocket:
                 status.reset()
                 self.config.reconnect(self.socket, status.endpoint)
         if self._stalls is not None:
+            # The detector must know a broker's workers, whose requests are reassigned once they are unreachable.
             workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()
             self._stalls.check(now, workers)
             self._choose_sender()

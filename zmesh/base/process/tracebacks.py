@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Final
 
+# This marks the place where a long text was cut.
 OMISSION: Final = "\n[... truncated ...]\n"
 # ``own_lines`` removes the frames of these modules, which do not belong to the user's program.
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
@@ -16,7 +17,7 @@ LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "con
 _STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
 # Paths of zmesh, pyzmq and uvloop contain one of these. The first is zmesh's own directory, and "-packages" matches
 # both site-packages and dist-packages.
-_OWN_FILES: Final = (
+_FRAMEWORK_FILES: Final = (
     __file__.rpartition("base")[0],
     f"-packages{os.sep}zmq{os.sep}",
     "-packages/uvloop/",
@@ -31,7 +32,7 @@ def is_standard_file(path: str) -> bool:
 
 def is_user_file(path: str) -> bool:
     """Whether a source file belongs to the user's program, or to one of its own dependencies."""
-    return not (is_standard_file(path) or any(part in path for part in _OWN_FILES))
+    return not (is_standard_file(path) or any(part in path for part in _FRAMEWORK_FILES))
 
 
 def calling_frame(frame: FrameType | None) -> FrameType | None:
@@ -42,7 +43,7 @@ def calling_frame(frame: FrameType | None) -> FrameType | None:
 
 
 def own_lines(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback with only the user's frames. The line that called zmesh says more than those inside it."""
+    """Reduce a traceback, in place, to the user's frames. They say more than the frames inside zmesh."""
     own = []
     while trace is not None:
         if not trace.tb_frame.f_globals.get("__name__", "").startswith(LIBRARIES):

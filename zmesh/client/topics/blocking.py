@@ -1,4 +1,8 @@
-"""``BlockingTopic`` and ``BlockingSubscription``, which wait for the coroutines of their async counterparts."""
+"""``BlockingTopic`` and ``BlockingSubscription``, which wait for the coroutines of their async counterparts.
+
+No event loop is involved. The coroutines block instead of suspending, so ``run_blocking`` finishes each in one step.
+A *burst* is a rapid series of events, which a background thread sends.
+"""
 
 from __future__ import annotations
 

@@ -34,6 +34,7 @@ from zmesh.gateway.raw_json import (
 
 # MCP names its versions by dates.
 CURRENT: Final = "2026-07-28"
+# These earlier versions begin with an ``initialize`` request. The newest comes first.
 WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
 SUPPORTED: Final = (CURRENT, *WITH_INITIALIZE)
 WITH_BATCHES: Final = ("2025-03-26", "2024-11-05")
@@ -134,7 +135,7 @@ class RpcError(Exception):
         self.error: dict[str, object] = {"code": code, "message": message}
         if data is not None:
             self.error["data"] = data
-        self._request = request
+        self._request = request  # The id of the failed request, if it is known.
 
     def response(self, request: Id | None = None) -> dict[str, object]:
         """The JSON-RPC response. It has no id if that of the request is unknown: the protocol does not allow null."""

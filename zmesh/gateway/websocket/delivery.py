@@ -81,6 +81,7 @@ class WorkTable:
         if isinstance(ended, op.AnswerOp):
             answer = check_content(ended.text, ended.data)
             work.encoding = encoding_in(ended, answer)
+            # A Python requester that has sent MessagePack expects it back, so the client's text is converted.
             if work.packs_text and ended.data is None:
                 answer = pack_text(ended.text, work.encoding)
                 work.encoding = Encoding.PACKED
@@ -297,7 +298,8 @@ class ClientReceiver:
         if len(message.payload) > max_bytes:
             self.backlog.miss(message.group, 1)
             return None
-        # A full buffer still has a reserve, which only conflated and urgent messages may use.
+        # The buffer counts as full long before ``MAX_BUFFERED_BYTES``. Conflated and urgent messages may still be added
+        # then, up to half of that limit.
         has_reserve = self._buffer.size < MAX_BUFFERED_BYTES // 2
 
         if is_newest:

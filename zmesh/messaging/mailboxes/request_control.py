@@ -22,6 +22,10 @@ class RequestControl:
     A requester can cancel its request (CANCEL), allow more items of a stream (CREDIT), or ask for keepalives (WATCH).
     By then, the request is in one of three places: a handler is working on it, it waits in a backlog, or an
     ``async for`` loop has read it without answering yet. Each method looks for the request in those places.
+
+    The ``outbox`` that carries replies to a peer also identifies that peer. A request is identified by
+    ``outbox.origin`` and its record number. ``handlers.find`` looks it up among the running handlers,
+    ``handlers.waiting.among`` among the batches in the backlogs, and ``mailbox.reader.unanswered`` has the rest.
     """
 
     def __init__(self, mailboxes: Mapping[int, Mailbox], handlers: RunningHandlers) -> None:
@@ -34,7 +38,7 @@ class RequestControl:
         Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
         record is invalid.
         """
-        numbers = record_group.correlations or []
+        numbers = record_group.correlations or []  # These are the record numbers of the requests concerned.
         kind = record_group.kind
         if kind is CANCEL:
             self._cancel(outbox, record_group.to_agent, numbers)
@@ -53,7 +57,11 @@ class RequestControl:
         return 0
 
     def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
-        """Cancel requests. A CANCEL record for a one-way message asks for a queue group's messages to be returned."""
+        """Cancel the requests with these record numbers.
+
+        CANCEL has a second use. If a member of a queue group stalls, the publisher cancels a one-way message. That
+        takes back its waiting messages from this number on, so that it can give them to another member.
+        """
         mailbox = self._mailboxes.get(to_agent)
         if mailbox is not None:
             one_way = [number for number in numbers if self._is_one_way(outbox, number)]
@@ -78,6 +86,7 @@ class RequestControl:
         for batch in batches:
             if batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
                 cancelled_count = batch.cancel(numbers)
+                # A request that is cancelled near its deadline counts as a timeout.
                 mailbox.failures.given_up(batch.deadline, cancelled_count)
         for message in mailbox.reader.unanswered.cancel(outbox, numbers):
             mailbox.failures.given_up(message._deadline)
@@ -113,9 +122,10 @@ class RequestControl:
         for work in self._handlers.answering(outbox):
             self._handlers.give_up(work, reason)
             if not reason:
+                # No answer may be sent, because a new session would match it with another request.
                 work.is_orphan = True
         for mailbox in self._mailboxes.values():
             for batch in mailbox.backlog:
                 if batch.reply_to is outbox:
-                    batch.lost = reason  # The mailbox drops these requests later.
+                    batch.lost = reason  # The mailbox drops these requests later, even if the reason is "".
             mailbox.reader.unanswered.abandon(outbox)

@@ -30,7 +30,7 @@ class OneWayDiagnosis:
         self._clock = clock
         self._read_at = -inf
         # The diagnosis of another node on this machine.
-        self._local_reason = ""
+        self._other_node_reason = ""
         self._is_publishing = False
 
     def peers(self) -> set[str]:
@@ -49,12 +49,13 @@ class OneWayDiagnosis:
         now = self._clock()
         if now >= self._read_at + READ_INTERVAL_S:
             self._read_at = now
-            self._local_reason = ""
+            self._other_node_reason = ""
             with suppress(KeystoreError):
                 for node in self._home.local_nodes():
+                    # ``no_way`` is the ``own_reason`` that the node has published in its address file.
                     if node.no_way and node.node_id != self._home.identity.node_id:
-                        self._local_reason = f"node {node.node_id} on this machine reports that {node.no_way}"
-        return self._local_reason
+                        self._other_node_reason = f"node {node.node_id} on this machine reports that {node.no_way}"
+        return self._other_node_reason
 
     async def publish_changes(self, publish: Callable[[], None], sleep: Callable[[], Awaitable[object]]) -> None:
         """Call ``publish`` whenever ``own_reason`` changes, until there is none. Start this when a problem begins."""

@@ -197,7 +197,7 @@ class Request(Struct, tag="request", omit_defaults=True):
     """One operation. The node does not decode ``payload``."""
 
     op: Op
-    function: str = ""
+    function: str = ""  # Other operations put their subject here, such as a key or a topic.
     payload: bytes = b""
     options: Options = Options()
     # For ``Op.MAP`` and ``Op.ALL``, this field says whether the function yields items.
@@ -223,7 +223,9 @@ class ClientCredit(Struct, tag="credit", omit_defaults=True):
     id: int
     items: int
     size: int
-    is_on_demand: bool = False  # The reader is waiting, so the node skips the empty items that would test that.
+    # A node may send an empty item to learn whether the client's reader is waiting for more. With this flag, the credit
+    # itself proves that, so the node omits those items.
+    is_on_demand: bool = False
 
 
 class Cancel(Struct, tag="cancel"):

@@ -27,6 +27,7 @@ class StateArguments(Struct, omit_defaults=True):
 
     kind: ItemKind = ItemKind.COUNTER
     name: bytes | None = None
+    """The element of a set, or the field of a map."""
     data: bytes = b""
     amount: int = 0
     state: DistributedState | None = None
@@ -35,6 +36,7 @@ class StateArguments(Struct, omit_defaults=True):
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     fence: Fence | None = None
     since: int | None = None
+    """Where the watch of a strong key begins."""
     ttl_s: Any = None
     timeout_s: float | None = None
     """None selects the operation's default."""

@@ -4,7 +4,8 @@ A *record* is a node's full description, including its agents. A *view*, the lis
 signed ``Alive`` statement with the hash of its record. So whenever a view brings a new hash, the record is *wanted*: it
 waits in a queue, is requested from one node after another, and is reported with ``NotifyRecord`` when it has arrived.
 
-``view.py`` explains small and wide views, and the lists ``put`` and ``drop`` that describe a change of the view.
+In a *small* view, all members are neighbours. In a *wide* one, a node has about eight (see ``view.py``). A change of
+the view has two lists: ``put`` has the new or changed statements, and ``drop`` has the departures.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ class RecordStore:
         # This maps each waiting member to the (name, record) pairs that have arrived for it.
         self._to_forward: dict[str, list[tuple[str, bytes]]] = {}
         self._forward_at = -FOREVER
-        self.due = FOREVER
+        self.due = FOREVER  # ``handle_timeout`` must be called at this time.
         self.put_own(record)
 
     def get(self, node_id: str) -> bytes | None:
@@ -262,7 +263,7 @@ class RecordStore:
             elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
                 want.waiting[sender] = None
             else:
-                answer.append((node_id, b""))
+                answer.append((node_id, b""))  # An empty record means "missing".
         self._send(sender, answer)
 
     def _send(self, to: str, records: list[tuple[str, bytes]]) -> None:

@@ -2,6 +2,9 @@
 
 A *release* is a ruling that cancels the earlier certificates for a name (``NameRelease``). ``holder`` is the hash of a
 machine's public keys.
+
+``Rulings.release_of(name, holder, issued_ms)`` returns the release that cancels a certificate which was issued to
+``holder`` at that time, if there is one. The *inventory* is the authority's list of the machines it has certified.
 """
 
 from __future__ import annotations
@@ -51,7 +54,9 @@ class NameReuse(NameRules):
 
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
         """Prepare to give the name to ``holder``: sign a release if another machine may have a certificate for it."""
-        # An earlier release is replaced too: its time may be ahead of this clock, and would cancel the new certificate.
+        # Here ``holder`` is the new machine. A release is needed in two cases. An ephemeral machine with other keys may
+        # still have a certificate for the name. Or an earlier release exists: if it is dated ahead of this clock, it
+        # would cancel the new certificate, so it is replaced by one that exempts ``holder``.
         if self._authority.was_ephemeral(name, holder) or self._rulings.release_of(name, holder, 0) is not None:
             entries = self._authority.inventory_records().machines
             latest_ms = max((entry.issued_ms for entry in entries if entry.name == name), default=0)
@@ -59,6 +64,7 @@ class NameReuse(NameRules):
             # rereads the file, and the node announces the release to its peers.
             administration = Administration(self._authority, self._rulings.reopened(), [self._own])
             try:
+                # A release cancels only earlier certificates, so date it after the latest one.
                 administration.release_name(name, holder, max(now_ms, latest_ms + 1))
             except UsageError as error:
                 raise KeystoreError(str(error)) from None

@@ -46,6 +46,7 @@ class PolicyHistory:
     def record(self, policy: SignedPolicy) -> None:
         """Remember a new order in memory, if it changes the enforced policy. ``store`` writes it to the disk later."""
         before = self._in_force
+        # An order has two texts: the enforced policy, and one that is only *observed*, in a dry run.
         self._in_force, _ = texts_of(policy.order)
         if before != self._in_force:
             unstored = [*self._unstored.items(), (policy.order.number, policy.data)]

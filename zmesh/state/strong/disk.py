@@ -6,6 +6,8 @@ are stored separately, and the snapshot holds only references to them.
 ``ReplicaDisk`` performs the writes that the Raft machine requests, in the background. ``ReplicaStorage`` is the disk's
 location. It also manages the small files beside the disk, from which a node notices that it has lost its log.
 ``DiskBackedStore`` moves the store's contents between memory and the disk. ``tables.py`` has the SQL.
+
+``ReplicaDisk`` and ``ReplicaStorage`` are interfaces, which ``ReplicaFile`` and ``ReplicaFileStorage`` implement.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ from zmesh.state.value_references import (
     references_in,
 )
 
-# This callback gets the token of a write, and its error if it has failed.
+# This callback gets the token with which the Raft machine has numbered a write, and the error if that has failed.
 OnWritten = Callable[[int, Exception | None], None]
 
 
@@ -132,12 +134,18 @@ class DiskBackedStore:
     """A replica's ``store``, whose keys and small values are in memory, and whose large values are on the disk.
 
     The store gets a reference only after its value was committed. Unless noted, the coroutines raise ``JournalError``.
+
+    The ``ValueIndex`` numbers the large values, and keeps each on the disk for as long as a reference object to it
+    exists. A ``SnapshotPacker`` prepares the pieces of one snapshot for the disk. Its ``pack`` returns the piece with
+    references, the encoding of that, and the ``Values`` (bytes by number) that have yet to be written. A
+    ``SnapshotLoader`` builds a store from pieces.
     """
 
     def __init__(self, disk: ValueDisk, values: ValueIndex) -> None:
         self.store = KeyValueStore()
         self.values = values
-        # The packer of the snapshot on the disk keeps that snapshot's values alive, which are needed after a crash.
+        # This packer holds the references of the stored snapshot. So its values are not deleted even if the store no
+        # longer uses them, and the snapshot can still be loaded after a crash.
         self.snapshot = SnapshotPacker(values)
         self.disk = disk
         self._incoming: _IncomingSnapshot | None = None
@@ -157,6 +165,7 @@ class DiskBackedStore:
             except JournalError:
                 # The disk is full, so the values stay in memory until the next snapshot.
                 rewrite = None
+            # Without a rewrite, the new references in ``piece`` would lead nowhere, so load the piece as it was stored.
             loader.add(stored if rewrite is None else piece)
             if piece.is_last:
                 self.store = loader.store
@@ -189,6 +198,8 @@ class DiskBackedStore:
             await wait_for_callback(partial(self.disk.write, values))
             for index, reference in references.items():
                 log.replace(index, reference)
+
+        # Pack the store as for a snapshot, but write only its large values, and discard the pieces.
         packer = SnapshotPacker(self.values)
         for _, values in packer.batches(self.store.freeze()):
             await wait_for_callback(partial(self.disk.write, values))
@@ -308,7 +319,7 @@ class ReplicaFile:
             if is_lost:
                 self._log.mark_invalid("this node was a Raft member, but its file is missing")
             found = self._log.load_now()
-            state = found.hard_state or StoredHardState(0, "", 0, b"", node_id)
+            state = found.hard_state or StoredHardState(term=0, vote="", commit=0, group_id=b"", node=node_id)
             self.group_id = state.group_id
             self.node_id = state.node or node_id
             self._hard_state = state
@@ -346,7 +357,7 @@ class ReplicaFile:
     async def _begin(self, group_id: bytes, node_id: str) -> None:
         check(not self.group_id, "the Raft file already belongs to a Raft group")
         await in_thread(write_private, self._member_marker, group_id)
-        state = StoredHardState(0, "", 0, group_id, node_id)
+        state = StoredHardState(term=0, vote="", commit=0, group_id=group_id, node=node_id)
         await wait_for_callback(lambda done: self._log.write(hard_state=state, done=done))
         self.group_id = group_id
         self.node_id = node_id
@@ -354,6 +365,7 @@ class ReplicaFile:
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``ReplicaDisk``. The file is damaged, so its old contents are not used."""
+        # The vote in this term may be lost. Recording one for the leader keeps this member from voting again.
         state = StoredHardState(term, leader, 0, group_id, node_id)
         await in_thread(write_private, self._member_marker, group_id)
         await wait_for_callback(lambda done: self._log.reset(state, done))

@@ -35,10 +35,10 @@ SEND_TABLE_S: Final = 0.15
 # An unchanged table is sent again after this time.
 REPEAT_S: Final = 2.0
 # The table is attached only to messages below this size, so that both fit into one frame.
-ROOM_BYTES: Final = 32 * 1024
+ATTACH_BELOW_BYTES: Final = 32 * 1024
 # The histories are saved at most once in this time, unless a member has started.
 SAVE_S: Final = 1.0
-# This number is higher than any term or index.
+# This number is higher than any term or index. It also caps the start numbers that are taken from a table.
 UNKNOWN: Final = 1 << 62
 NO_FLOOR: Final = RaftLogEnd(0, 0)
 
@@ -67,6 +67,7 @@ class HistoryExchange:
     def __init__(
         self, own: str, incarnation: int, storage: ReplicaStorage, clock: Callable[[], float], tasks: Tasks
     ) -> None:
+        # This empty detector is replaced in ``start``.
         self.detector = RollbackDetector(own, {}, 0, 0)
         # The floor is saved together with the table.
         self.floor = NO_FLOOR
@@ -127,7 +128,7 @@ class HistoryExchange:
         now = self._clock()
         sent = None if is_election else self._sent.get(member)
         is_too_soon = sent is not None and now - sent.at < SEND_TABLE_S
-        if len(data) >= ROOM_BYTES or is_too_soon:
+        if len(data) >= ATTACH_BELOW_BYTES or is_too_soon:
             return data
 
         self.detector.reached(*replica.machine.durable_position)

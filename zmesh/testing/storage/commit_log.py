@@ -96,7 +96,7 @@ class CommitLog:
             self._begin_batch()
 
     def persist(self, records: Sequence[Record], done: Callable[[], None]) -> None:
-        """Submit these records until it succeeds."""
+        """Like ``submit``, but retry after a short pause until the records are committed."""
 
         def on_commit(is_committed: bool) -> None:
             if is_committed:

@@ -14,7 +14,11 @@ A worker *claims* an offered job with a transaction in the store. These are the 
     declined     a worker's code cannot decode or replay it           only to other workers
     skipped      no worker with a free slot may run it                once a suitable worker has a free slot
 
-In the store's entries, a ``version`` of 0 means that the key was deleted.
+The watch covers the prefix ``keys.live``. Below it are the unfinished jobs (``keys.open``), and *other keys*, such as
+the workers' registrations (``keys.worker``). An entry with a ``version`` of 0 means that the key was deleted.
+
+Each worker has a ``QueueWatchdog``, which reports a stalled queue and jobs that no worker can run. Only the dispatcher
+watches the queue, so each ``Supply`` also carries the facts that the watchdog needs.
 """
 
 from __future__ import annotations
@@ -52,11 +56,12 @@ MAX_BUFFER_S: Final = 0.25
 class _Session:
     """What the dispatcher knows of one worker."""
 
-    def __init__(self, worker: str, number: int) -> None:
+    def __init__(self, worker: str, session_number: int) -> None:
         self.worker = worker
-        self.demand = Demand(number)
-        # Offers and job updates accumulate in this message until it is sent.
-        self.supply = Supply(session=number, number=1)
+        self.demand = Demand(session_number)
+        # Offers and job updates accumulate in this message until it is sent. A session's messages are numbered from 1,
+        # and the number 0 ends the session.
+        self.supply = Supply(session=session_number, number=1)
         # These count the offers made and allowed in this session. The worker has a free slot while ``offered < limit``.
         self.offered = 0
         self.limit = 0
@@ -83,7 +88,7 @@ class JobDispatcher:
     """
 
     def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
-        self._name = name
+        self._name = name  # The name of the worker that runs this dispatcher.
         self._store = context.store
         self._keys = context.store.keys
         self._channel = channel
@@ -98,7 +103,7 @@ class JobDispatcher:
         self._sessions: dict[str, _Session] = {}
         # These workers have a free slot. The first one gets the next offer.
         self._available = OrderedDict[_Session, None]()
-        # These workers get a message at the end of the next ``_dispatch``. Those only in ``_buffered`` may wait longer.
+        # These workers have an urgent update, so the next ``_dispatch`` sends their ``Supply`` without buffering.
         self._unsent: dict[_Session, None] = {}
         # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_claiming`` until one
         # of those offers is claimed or withdrawn.
@@ -274,7 +279,7 @@ class JobDispatcher:
         if supply.offers:
             self._claiming.add(session)
 
-        supply.demand = session.demand.number
+        supply.demand = session.demand.number  # This acknowledges the latest demand.
         supply.limit = session.limit
         supply.queued = queue.length
 
@@ -286,7 +291,8 @@ class JobDispatcher:
         has_waiting_jobs = bool(self._ready) or has_skipped or holds_awaited_key
         supply.has_ready_jobs = has_waiting_jobs and queue.has_permit
 
-        # The watchdogs share, through the store, how long healthy jobs have gone without progress.
+        # To recognize a stall, a watchdog needs to know how long healthy jobs have gone without progress. The watchdogs
+        # keep that interval in the store.
         supply.interval = queue.other_keys.get(self._keys.interval, b"")
 
         # While the queue is idle, the worker can stop checking that this dispatcher is alive.

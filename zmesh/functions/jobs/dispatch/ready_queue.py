@@ -14,7 +14,7 @@ class ReadyQueue:
     def __init__(self) -> None:
         # This event is set whenever a job is added.
         self.wakeup = asyncio.Event()
-        # These jobs were taken off the queue, and are waiting until a worker that can run them has a free slot.
+        # The dispatcher moves jobs from the queue to this set until a worker that can run them has a free slot.
         self.skipped: dict[str, None] = {}
         # Each priority has an ordered set of job ids. The highest priority comes first.
         self._levels: dict[int, OrderedDict[str, None]] = {level: OrderedDict() for level in reversed(MessagePriority)}

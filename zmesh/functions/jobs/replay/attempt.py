@@ -46,7 +46,11 @@ class WorkerContext(NamedTuple):
 
 
 class AttemptContext:
-    """Holds the components of one attempt to run a job. It also updates the job's status while the job waits."""
+    """Holds the components of one attempt to run a job. It also updates the job's status while the job waits.
+
+    ``lifecycle`` knows whether the attempt is over. ``claim`` is this worker's hold on the job, and updates its record.
+    ``journal`` stores the job's history, and ``output`` its emitted values. ``slot`` is its concurrency slot.
+    """
 
     def __init__(
         self,

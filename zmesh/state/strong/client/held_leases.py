@@ -36,7 +36,9 @@ TICK_S: Final = 0.05
 MIN_RENEWAL_TIMEOUT_S: Final = 1.0
 # While no renewal is answered, this many are sent within a lease's ttl.
 OVERLAPPING_RENEWALS: Final = 4
-RENEWED_TOGETHER: Final = 100  # A request for so many leases is still small enough to bypass congestion.
+# Up to this many leases are all polled, and are renewed early so that they share a request. Such a request is still
+# small enough to bypass congestion.
+RENEWED_TOGETHER: Final = 100
 NO_RENEWAL: Final = "the Raft store did not respond in time"
 # The store's latency is estimated from this many recent renewals.
 LATENCY_SAMPLES: Final = 5
@@ -44,6 +46,7 @@ LATENCY_SAMPLES: Final = 5
 # A failed revocation is retried after this delay.
 REVOKE_RETRY_S: Final = 0.5
 
+# These take lease ids, or one id, and a timeout in seconds. ``Renew`` returns the ids that were renewed.
 Renew = Callable[[list[int], float], Awaitable[Sequence[int]]]
 Revoke = Callable[[int, float], Awaitable[None]]
 
