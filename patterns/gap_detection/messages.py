@@ -64,6 +64,7 @@ IDENTITY_BYTES: Final = 16
 SUBSCRIBE: Final = b"\1"
 UNSUBSCRIBE: Final = b"\0"
 
+# These pack the fields of ``PublisherHeader``, and those of ``SubscriberQuery`` before its name.
 HEADER: Final = struct.Struct(">cQQ")
 _QUERY: Final = struct.Struct(f">c{IDENTITY_BYTES}sQ")
 # Valid sequence numbers are below this limit.

@@ -7,6 +7,10 @@ waiting thread holds that lock, so it waits in short slices, and can give way be
 The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under an id
 called a *ticket*, and waits for the result with that ticket. ``next`` returns the items that belong to no operation,
 such as a subscriber's messages. Both call ``_wait`` in a loop, which passes messages and timeouts to the machine.
+
+The machine does no I/O: its methods return *effects*, such as a message to send or an item to deliver. The base class
+``Driver`` carries them out in ``perform``. It also owns ``_sockets``, which is empty after ``close``, and in a forked
+child until ``_check_open`` has reopened the sockets.
 """
 
 from __future__ import annotations
@@ -42,7 +46,8 @@ from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
 # A thread that waits for a message wakes up this often, to check whether another thread needs the sockets.
 MAX_WAIT_S: Final = 0.1
-# In a two-way pattern, it is usual that one thread receives while another sends.
+# This replaces ``MAX_WAIT_S`` in a *two-way* pattern such as the hub, where either side may send at any time. There,
+# one thread usually receives while another sends.
 TWO_WAY_WAIT_S: Final = 0.01
 # When threads compete for the sockets, a waiting thread wakes up at this shorter interval instead. It returns to
 # ``MAX_WAIT_S`` after ``CONTENTION_PERIOD_S``.
@@ -56,7 +61,11 @@ MAX_READ_AHEAD_BYTES: Final = 4096
 
 
 class _SocketLock:
-    """A lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time."""
+    """A lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time.
+
+    A call that waits for messages holds the lock in a ``with`` block, and may call ``give_way`` to let other threads
+    in. A short call uses ``try_acquire`` and ``release``, and falls back to ``acquire`` if the lock is taken.
+    """
 
     def __init__(self, max_wait_s: float) -> None:
         self._lock = threading.RLock()
@@ -473,6 +482,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""
         now = self._caught_up_at = self._now()
         if now >= self._sampled_at + SAMPLE_INTERVAL_S:
+            # Check for connection faults, and tell the machine about large messages that are still in transit.
             self._sample(now)
         deadline = self._machine.next_deadline()
         if deadline is not None and now >= deadline:
@@ -522,10 +532,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._more_to_read[name] = None
 
     def _process_all(self) -> None:
+        """Pass the waiting messages and then the expired deadlines to the state machine, without blocking."""
         self._caught_up_at = self._now()
         super()._process_all()
 
     def _run_between_calls(self) -> None:
+        """Advance a two-way machine. The ``DrainThread`` calls this, and holds the socket lock."""
         try:
             super().receive_all()
             self._process_all()
@@ -555,6 +567,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if deadline is None:
             deadline = math.inf
         elif self._has_sampled_socket:
+            # Wake up in time for the periodic check of the connections (see ``_wait``).
             deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
         has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
         if has_work or any(self._sockets[name].is_readable() for name in self._name_by_socket.values()):
@@ -575,6 +588,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._poller.unregister(socket)
 
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
+        """Keep a result of the state machine for the ``ask`` with its ticket, or else for ``next``."""
         if outcome.ticket != NO_TICKET:
             self._outcomes[outcome.ticket] = outcome
         else:

@@ -47,7 +47,7 @@ class FrameCodec:
         if not isinstance(max_frame_bytes, int):
             raise ConfigurationError(f"max_frame_bytes={max_frame_bytes!r} must be a whole number")
         self.limit_bytes = max_frame_bytes if max_frame_bytes >= 0 else math.inf
-        self._log_at = -math.inf
+        self._next_log_at = -math.inf
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
         """Convert a call's arguments to frames. Raises ``UsageError`` if they cannot be sent.
@@ -89,8 +89,8 @@ class FrameCodec:
             return [self.decode(frames)]
         except PeerError as error:
             now = time.monotonic()
-            if now >= self._log_at:
-                self._log_at = now + LOG_AGAIN_S
+            if now >= self._next_log_at:
+                self._next_log_at = now + LOG_AGAIN_S
                 logger.warning("a message on the topic %.200r was dropped: %r", topic, str(error))
             return []
 

@@ -1,4 +1,8 @@
-"""How a pattern's sockets are opened: their options and their endpoints."""
+"""How a pattern's sockets are opened: their options and their endpoints.
+
+A pattern's protocol is a state machine without I/O, the *machine*, which refers to its sockets by name. The pattern has
+one ``SocketConfig`` for each name.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +58,8 @@ _DEFAULT_OPTIONS: Final[Options] = {
 # With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
 # the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
 STALL_TIMEOUT_MS: Final = 5000
-# Without an authenticator, an Ironhouse server's handshakes stall. Its clients must time out first, because a handshake
-# that the server closes looks like a wrong server key.
+# An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, its handshakes stall.
+# Its clients must time out first, because a handshake that the server closes looks like a wrong server key.
 IRONHOUSE_HANDSHAKE_MS: Final = 5000
 
 
@@ -78,7 +82,7 @@ class SocketConfig:
     accepts_errors: bool = False
     # If true, a large last frame is received as a memoryview, without a copy.
     gives_views: bool = False
-    # If true, the machine's ``metered_peers`` are workers, whose requests are reassigned once they are unreachable.
+    # If true, the peers that the machine monitors are workers, whose requests are reassigned once they are unreachable.
     has_workers: bool = False
     # This much outgoing data is buffered when ZeroMQ's queue is full, unless the user has set ``zmq.SNDHWM``.
     send_buffer_bytes: int = 0
@@ -218,8 +222,10 @@ def _bind(socket: Socket, endpoint: str) -> None:
     tcp = re.fullmatch(r"tcp://\[?(?P<host>.*?)\]?:(?P<port>\d{1,5})", endpoint)
     if tcp is not None:
         port = int(tcp["port"])
+        # On some systems, ``bind`` succeeds although another program listens at an overlapping address.
         if port <= 65535 and has_hidden_conflict(tcp["host"], port):
             raise _in_use(endpoint)
+    # libzmq deletes any file at the path of an ipc endpoint, so ``claiming`` first checks that the path is free.
     with claiming(socket, endpoint):
         _attach(socket.bind, endpoint)
     register_listener(socket)

@@ -293,6 +293,7 @@ def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode |
     return ("+", "is healthy") if agent.healthy else ("?", "is unhealthy")
 
 
+# Each kind of event has a sign and a phrase. ``{way}`` stands for the result of ``node_route``.
 _NODE_PHRASES = {
     "NODE_JOINED": ("+", "joined, {way}"),
     "NODE_SUSPECTED": ("?", "is not responding"),
@@ -392,6 +393,8 @@ def _banner_rows(label: str, values: Sequence[str]) -> list[str]:
     labels = [label] + [""] * len(values)
     return [f"  {name:<{LABEL_WIDTH}}{value}" for name, value in zip(labels, values, strict=False)]
 
+
+# -- commands that involve several nodes -------------------------------------------------------------------------------
 
 # In JSON, both the event and the field for nodes that did not answer have this name.
 UNREACHED = "unreached"

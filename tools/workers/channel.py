@@ -74,10 +74,11 @@ class Drain(_Message, frozen=True):
 
 
 class Retire(_Message, frozen=True):
-    """Send ``Retired`` when no work is running that could still finish. A later order replaces this one."""
+    """Finish the running work, and then send ``Retired``. A later order replaces this one."""
 
     leaves_service: bool  # Take no new work, because another worker serves.
-    has_successor: bool  # Nothing waits for this worker's exit, so its abandoned threads get time too.
+    # Nothing waits for this worker's exit, so it also waits for the threads of calls that timed out or were cancelled.
+    has_successor: bool
 
 
 class Stop(_Message, frozen=True):
@@ -112,6 +113,7 @@ class Ready(_Message, frozen=True):
     # The incarnation of the worker's node.
     incarnation: int
     agent_ids: tuple[int, ...]
+    # The names of what the worker serves.
     served: tuple[str, ...]
 
 

@@ -1,4 +1,14 @@
-"""``Supervisor``: keeps N workers running, and replaces them when the code changes."""
+"""``Supervisor``: keeps N workers running, and replaces them when the code changes.
+
+The ``WorkerPool`` starts and stops the processes, and the supervisor decides when. ``pool.spawn`` forks a worker, which
+imports the user's code, and ``pool.start`` lets it join the mesh. The pool lists its workers in several ways:
+
+- ``processes``: all that have not exited.
+- ``current``: the latest worker of each number. Only these are restarted when they exit.
+- ``announced``: those whose agents this node knows, so their start has succeeded. ``serving`` has those that serve now.
+- ``unhealthy``: those that were reported to hang, or to use too much memory.
+- ``replaced``: unhealthy workers that have a successor, and are finishing their work. The oldest comes first.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +83,7 @@ class Supervisor:
         prompt: socket.socket | None,
     ) -> None:
         self._network = network
+        # All nodes see the metadata of the node's built-in echo agent, so it can tell callers to wait for new workers.
         self._echo = echo
         self._settings = settings
         self._log = log
@@ -89,11 +100,14 @@ class Supervisor:
         self._replacing = asyncio.Lock()
         # How many workers in a row have reached the memory limit within ``STABLE_S``.
         self._early_replacements = 0
+        # Other nodes need this long to learn that a worker has started or stopped.
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
         self._temporary_subscribers: TemporarySubscribers | None = None
+        # This delivers the durable messages that remain in the journals of worker names that are no longer in use.
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
         self.pool = WorkerPool(network, echo, settings, log, stop, self._former_workers, prompt=prompt)
+        # This node's own calls and events wait for its first workers, which may be their receivers.
         node_of(network).initial_sync.awaits_workers = True
 
     # -- status --------------------------------------------------------------------------------------------------------
@@ -131,6 +145,7 @@ class Supervisor:
                 self._group.create_task(self._provide_surge_workers())
                 for number in range(1, self._worker_count + 1):
                     self._supervise(self.pool.spawn(number))
+                # Announce the workers, so that one membership change can admit them all.
                 node_of(self._network).control.expect_joins([worker.name for worker in self.pool.processes])
                 self._group.create_task(self._former_workers.run())
                 while True:
@@ -301,6 +316,8 @@ class Supervisor:
         if worker.has_exited:
             return
         max_replaced = MAX_REPLACED_PER_WORKER * self._worker_count
+        # ``retire`` asks the worker to report the end of its work, which makes ``may_finish_work`` false. The order is
+        # repeated, because other workers may start or stop meanwhile.
         while worker.may_finish_work:
             oldest_beyond_limit = self.pool.replaced[:-max_replaced]
             if worker in oldest_beyond_limit:
@@ -370,21 +387,25 @@ class Supervisor:
 
     async def _replace_one_by_one(self) -> bool:
         """Start each new worker before an old one stops. Returns whether all were replaced."""
-        keeps_last_name = False
+        is_freed_name_needed = False
         for number in sorted(self.pool.current):
             loaded = self.pool.current[number].loaded
             if not await self._replace(number):
                 return False
-            keeps_last_name = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(number)
+            # Only the last iteration's value counts, because the next new worker reuses each earlier name.
+            is_freed_name_needed = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(
+                number
+            )
         # The rolling restart has shifted the numbers: workers 1 and 2 have become 3 and 1. Messages may wait for the
         # name that is now unused. If so, replace the worker with the extra number once more, so that the name is in use
         # again.
         extra = self._worker_count + 1
-        if keeps_last_name and extra in self.pool.current:
+        if is_freed_name_needed and extra in self.pool.current:
             return await self._replace(extra)
         return True
 
     async def _has_journal(self, number: int) -> bool:
+        """Whether a journal of durable messages exists under the name of the worker with this number."""
         keystore = keystore_of(self._network.config.with_changes(mesh=self._network.info().mesh))
         return f"{self.pool.prefix}{number}" in await asyncio.to_thread(keystore.journals)
 
@@ -442,6 +463,7 @@ class Supervisor:
                 await self.pool.wait_until_announced(worker, must_be_healthy=False)
 
     def _report_failed_deployment(self, worker: WorkerProcess) -> None:
+        # The pool skips a traceback that repeats the last one, but each failed deployment must show its own.
         self.pool.last_traceback = ""
         self.pool.print_traceback(worker)
         source = self._network.node_id

@@ -16,7 +16,9 @@ from zmesh.node.function_types import CallOptions, FunctionInfo, Jobs, Target
 from zmesh.node.messenger import Messenger
 from zmesh.node.remote_factory import RemoteFactory
 
-if TYPE_CHECKING:  # These are imported on first use.
+# A client must start quickly, so ``load`` and its cached form ``load_small`` import most modules on first use. At run
+# time, placeholders stand for their types, so that ``typing.get_type_hints`` still works.
+if TYPE_CHECKING:
     from zmesh.client.topics.asynchronous import AsyncClientTopics
     from zmesh.state.api.locks import Locks
     from zmesh.state.api.shared_state import SharedState

@@ -34,6 +34,7 @@ class TypedCodec(ValueCodec):
     """Converts the values of one key to and from its declared type, in the same way as function arguments."""
 
     def __init__(self, key: str, kind: object) -> None:
+        # Equal values of these types always have the same encoding.
         self.is_canonical = kind in (str, int, bytes)
         self._key = key
         self._kind = kind
@@ -56,6 +57,7 @@ class TypedCodec(ValueCodec):
         try:
             return self._read(data.removeprefix(PACKED_MARK), as_json=is_json(data))
         except Mismatch as error:
+            # Text that was written without a type may be plain UTF-8 instead of JSON.
             if self._kind is str:
                 with suppress(UnicodeDecodeError):
                     return data.decode()
@@ -94,6 +96,8 @@ class TypedCodec(ValueCodec):
 
     def _read(self, data: bytes, *, as_json: bool = False) -> Any:
         value = self._reader.read(data, as_json=as_json)
+        # ``traits`` says what occurs anywhere in the type. msgspec leaves some defaults of a dataclass in the class,
+        # where ``vars(value)`` would miss them.
         if graph.CLASS_DEFAULTS in self._reader.type.traits:
             checks.set_class_defaults(self._reader.type, value)
         return value

@@ -9,6 +9,7 @@ from typing import Final
 SHOWN_CHARS: Final = 60
 SHOWN_CHOICES: Final = 20
 REMEMBERED_WARNINGS: Final = 1024
+# These values of ``Mismatch.problem`` mean that a required field is absent, or that the type has no such field.
 MISSING: Final = "missing"
 UNKNOWN: Final = "unknown"
 SERIALIZABLE_TYPES: Final = (

@@ -200,7 +200,7 @@ class VirtualLoop(_Loop):
                 task.set_name(name)
             return self._keep_alive(task)
         new = self._keep_alive(_Task(coro, loop=self, name=name, **options))
-        # A ``finally`` block that runs during ``bury`` may start another task.
+        # A ``finally`` block may start another task while ``bury`` (below) closes a killed program's coroutines.
         if self._is_closed:
             close_for_good(coro)
         return new

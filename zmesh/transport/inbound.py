@@ -124,6 +124,7 @@ class IncomingConnections:
         # This maps each connection to the round in which its recheck is due. The longest waiting one comes first.
         self._due_rounds: dict[IncomingConnection, int] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
+        # Even an idle node wakes up periodically, for its *idle checks*. This object has their time and interval.
         self._plane_state = plane_state
         self._round = 0
         self._rounds_since_recheck = 0

@@ -117,7 +117,8 @@ class Slot:
         self.target = 0
         self.revision = 0
         self.lease = 0
-        # Whether the owner found the slot free, instead of having it handed over. Then it must wait before using it.
+        # Whether the owner found the slot free, instead of having it handed over. Then it must wait before using it,
+        # because the previous owner may still rely on its lease.
         self.was_free = False
 
 

@@ -30,6 +30,7 @@ class FunctionProxy:
     """
 
     def __init__(self, callee: Callee, *, is_async: bool) -> None:
+        # The user has passed ``remote`` the function itself, an item of ``functions()``, or only a name.
         if callee.signature is not None:
             signature = callee.signature.for_callers
             docstring = callee.signature.text
@@ -49,6 +50,7 @@ class FunctionProxy:
         self.__annotations__ = {name: parameter.annotation for name, parameter in signature.parameters.items()}
         self.__annotations__["return"] = signature.return_annotation
         if is_async:
+            # ``inspect`` treats an object as a function only if it has these attributes too.
             self.__code__ = _coroutine_function.__code__
             self.__defaults__ = self.__kwdefaults__ = None
 

@@ -8,6 +8,13 @@ All keys of a function start with "~job/FUNCTION/", and ``JobKeys`` lists them. 
     result/ID       the job's result
 
 The names and the order of the fields here are a stored format, which nodes of earlier versions read and write too.
+
+Workers of several versions can therefore share a queue. Each knows the *storage formats* up to its ``JOB_FORMAT``. A
+stored record begins with a one-byte *tag*, and a worker ignores a record whose tag it does not know. That is how a job
+is *hidden* from workers that are too old for it (see ``write_open_record``).
+
+A worker that has claimed a job and cannot run it *declines* the job, and stores the reason as its ``obstacle``. If the
+reason is that the code has diverged from the job's history, the job is also *blocked*.
 """
 
 from __future__ import annotations
@@ -37,7 +44,8 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.access_check import JOB_ARGUMENTS
 from zmesh.state.strong.store import unexpected
 
-# A job counts as 2**size_class bytes of the backlog.
+# The *backlog* is the space that a function's unfinished jobs take in the store. It is measured by counting the jobs of
+# each *size class*: a job counts as 2**size_class bytes, from 1 KiB to 1 MiB. Larger jobs also have ``extra_mib``.
 MIN_SIZE_CLASS: Final = 10
 # The keys of an ended job take this much memory on each replica, in addition to their values.
 ENDED_JOB_BYTES: Final = 1024
@@ -112,6 +120,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
 
     @property
     def backlog_class(self) -> int:
+        """The size class, continued in steps of 1 MiB: 19 is 512 KiB, 20 is 1 MiB, 21 is 2 MiB, and 22 is 3 MiB."""
         return self.size_class + self.extra_mib
 
     @property
@@ -177,10 +186,11 @@ def write_record(record: JobRecord) -> bytes:
 def write_open_record(record: JobRecord) -> bytes:
     """Encode a record for its open key.
 
-    If older workers cannot run the job, the record gets a tag that they do not recognize, so that they ignore it.
+    If older workers cannot run the job, the record gets a tag that they do not recognize, so that they ignore it. For
+    a queued job, all workers know the tag "q", those from format 5 on know "Q", and those from format 6 on know "6".
 
     A job that holds a concurrency key stays visible to workers of format 5, because they must count it toward the key's
-    limit. If they claim it, ``FORMAT_6_GUARD`` makes them decline it.
+    limit. If they claim it, they decline it, because its data has a value that they reject (``FORMAT_6_GUARD``).
     """
     value = write_record(record)
     if record.format > FORMAT_5 and not record.concurrency_key:
@@ -209,7 +219,7 @@ def read_record(value: bytes) -> JobRecord | None:
 
 
 def write_worker(stall_reason: str) -> bytes:
-    """The value of a worker's key: its format as one byte, and why it is stalled. Formats 3 and 4 leave it empty."""
+    """Encode a worker's registration: its format as a byte, and why it is stalled. Before format 5, it was empty."""
     return bytes([JOB_FORMAT]) + stall_reason.encode()
 
 
@@ -300,7 +310,9 @@ class JobKeys:
         self.scheduler = f"{self.schedule}/"
         # The numbered permits of ``RateLimiter``.
         self.permit = f"{self.live}permit/"
-        # See ``KeyLimiter``. Gates sort before holds and jobs, so a read in pages sees no gate without its claims.
+        # These limit the jobs per concurrency key (see ``KeyLimiter``). A *gate* is written whenever a job acquires
+        # such a key, so its version counts those claims. A *hold* says that an attempt still uses its key. Gates sort
+        # before holds and jobs, so a read in pages also sees every claim that a gate has counted.
         self.gate = f"{self.live}gate/"
         self.hold = f"{self.live}hold/"
         # The uids of the jobs whose concurrency keys a new dispatcher is computing.
@@ -362,6 +374,7 @@ class JobKeys:
     ) -> tuple[Operation, ...]:
         """The writes that end a job. The reply to the first is the number of ended jobs of its size class.
 
+        ``has_log`` says that an attempt's log remains below the data prefix, and ``has_data`` that other keys may.
         A cancelled job keeps ``cleanup`` under its open key, until a worker has run its cleanup steps.
         """
         value = write_record(record)
@@ -432,5 +445,5 @@ def item_at(done: TxnDone, index: int) -> KeyValue | None:
     return items[0] if items else None
 
 
-# Pickles of the release 24b7f1a7 name this module.
+# These classes have moved to ``status.py``, but pickles that an earlier release wrote look for them here.
 __getattr__ = former_names(__name__, "zmesh.functions.jobs.status", only="JobCounts JobState JobStatus JobStep")

@@ -46,7 +46,7 @@ def ttl_ms_of(stored: StoredSpan, runtime: NodeRuntime) -> int:
 
 
 def expiry_of(stored: StoredSpan, now: float, runtime: NodeRuntime) -> float | None:
-    """When a span expires, on the node's monotonic clock; None for never."""
+    """When a span expires, on the monotonic clock that ``now`` was read from; None for never."""
     return now + _left_s(stored, runtime) if stored.expires_ms else None
 
 
@@ -98,6 +98,7 @@ class StoredExpiries:
         self._runtime = runtime
         self._spans = spans
         self._letters = letters
+        # A *step* is a jump of the wall clock. The stored times account for this many steps.
         self._corrected_steps = runtime.clock_steps.count()
         self._correcting = asyncio.Lock()
 

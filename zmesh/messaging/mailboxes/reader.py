@@ -54,6 +54,7 @@ class BacklogReader:
         self._answers = answers
         self._reporter = reporter
         self._statistics = statistics
+        # The senders of these messages want to be told when they have been handled.
         self._watched = losses.watched
         self._clock = clock
         self._has_handler = has_handler
@@ -65,6 +66,7 @@ class BacklogReader:
     async def next_message(self) -> AgentMessage | None:
         """The next message for an iterating reader; None once the agent is closed."""
         self._durable.finish()
+        # Tell any source of messages that is waiting for this agent that it can take another one.
         self._backlog.notify_ready()
         while True:
             while self._backlog:
@@ -95,10 +97,12 @@ class BacklogReader:
     def _take_from(self, batch: Batch) -> AgentMessage | None:
         """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left."""
         if batch.deadline is not None and self._clock() > batch.deadline:
+            # ``expired`` empties the batch, and returns its count. ``release`` returns the credit to the sender.
             self._backlog.release(batch, self._reporter.expired(batch))
         for message in batch.messages:
             batch.left -= 1
             self._backlog.release(batch, 1)
+            # Only messages that need an answer have ``reply_to``. ``admit`` reports those that it turns down.
             if batch.reply_to is not None and not self._reporter.admit(batch, message, self._clock()):
                 continue
             message._reply_to = batch.reply_to

@@ -168,6 +168,7 @@ class LossLog:
             entry = self._by_id.get(given_id)
         if entry is not None:
             return entry.loss
+        # Only published messages can be superseded, so the search of that queue is skipped for all others.
         superseded = self._superseded if is_published else ()
         for entry in chain(self._ranges.get(prefix, ()), superseded):
             if entry.prefix == prefix and entry.first <= number < entry.first + entry.loss.count:
@@ -197,8 +198,8 @@ class LossLog:
             ranges.popleft()
             if not ranges:
                 del self._ranges[entry.prefix]
-        missing = max(self._evicted_below.pop(entry.prefix, 0), entry.first + entry.loss.count)
-        self._evicted_below[entry.prefix] = missing
+        evicted_end = max(self._evicted_below.pop(entry.prefix, 0), entry.first + entry.loss.count)
+        self._evicted_below[entry.prefix] = evicted_end
         if len(self._evicted_below) > MAX_SESSIONS:
             del self._evicted_below[next(iter(self._evicted_below))]
 

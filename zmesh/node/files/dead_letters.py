@@ -139,7 +139,7 @@ class MeshDeadLetters:
         name = record.node_id
         if name == self._runtime.node_id:
             return await self._act_on_journals(name, request)
-        if not record.is_revision_8:
+        if not record.is_revision_8:  # The node is older than zmesh 0.8.
             return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
 
@@ -215,6 +215,7 @@ class MeshDeadLetters:
         if request.action == "list" or not letters:
             return letters, len(letters)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)
+        # ``request.letters`` and ``dead_letter.letter`` are numbers of dead letters. An empty selection means all.
         return letters, await act(request.letters or [dead_letter.letter for dead_letter in letters])
 
 

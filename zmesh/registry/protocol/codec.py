@@ -3,6 +3,9 @@
 The messages, with their fields and limits, are defined in ``messages.py``, ``handshake.py`` and
 ``zmesh/base/records.py``. This module has the versions, the limits on sizes, and the checks that involve several
 fields. The specifications have golden vectors: docs/spec/02 and 06.
+
+A *record* here is a node's description of itself and its agents. An *introduction* is the request of a handshake, and
+has a size limit of its own.
 """
 
 from __future__ import annotations
@@ -113,7 +116,7 @@ MAX_REMEMBERED_BYTES: Final = 2048
 
 
 class _ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
-    """A ``ViewUpdate`` whose statements of life are still encoded."""
+    """A ``ViewUpdate`` whose statements of life are still encoded. It must have the same tag and fields."""
 
     base: Unsigned
     digest: Unsigned
@@ -130,7 +133,7 @@ remembered_record = lru_cache(maxsize=MAX_REMEMBERED)(decode_record)
 
 
 def known_record(data: bytes) -> NodeRecord:
-    """As ``decode_record``. The nodes of a process share the result, which must not be changed."""
+    """Like ``decode_record``, but cached. The nodes of a process share the result, which must not be changed."""
     return remembered_record(data) if len(data) <= MAX_REMEMBERED_BYTES else decode_record(data)
 
 

@@ -32,7 +32,7 @@ Order = tuple[bytes, list[int]]
 class _InRecordedOrder:
     """A mixin for sets that iterate in the order of ``ranks``. Members that were added later come last."""
 
-    ranks: dict[Any, int]
+    ranks: dict[Any, int]  # Unlike in an ``Order``, these are the members' positions in the recorded iteration.
 
     def __iter__(self) -> Iterator[Any]:
         members = super().__iter__()  # type: ignore[misc]  # The other base class is a set.
@@ -75,7 +75,7 @@ def record_set_orders(value: object) -> bytes:
         return members
 
     with suppress(Mismatch, RecursionError):
-        _with_sets(value, note)
+        _convert_sets(value, note)
     data = msgspec.msgpack.encode(orders) if orders else b""
     return data if len(data) <= MAX_ORDERS_BYTES else b""
 
@@ -101,7 +101,7 @@ def restore_set_orders(value: Any, data: bytes) -> Any:
         return replayed
 
     with suppress(Mismatch, RecursionError):
-        return _with_sets(value, reorder)
+        return _convert_sets(value, reorder)
     return value
 
 
@@ -112,7 +112,7 @@ def _ranked(members: Any) -> tuple[bytes, list[Any]]:
     return digest, sorted(members, key=forms.__getitem__)
 
 
-def _with_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
+def _convert_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Convert each set that may have another order in another process. Numbers have the same hashes everywhere."""
     if type(value) in (set, frozenset):
         is_stable = len(value) < 2 or all(type(member) in (int, float) for member in value)
@@ -130,7 +130,7 @@ def _with_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
     for key, part in parts:
         if type(part) in ATOMS:
             continue
-        converted = _with_sets(part, convert)
+        converted = _convert_sets(part, convert)
         if converted is not part:
             changed[key] = converted
     if not changed:

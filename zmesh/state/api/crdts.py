@@ -75,6 +75,7 @@ class Shared(Generic[T]):
         await self._backend.discard(None)
 
     def _convert(self, plain: Any) -> T:
+        """Convert the backend's plain data to the declared type, if any. Collections override ``_typed`` for that."""
         value: T = plain if self._codec is UNTYPED or plain is None else self._typed(plain)
         return value
 
@@ -181,7 +182,7 @@ class SharedSet(Shared[list[T]]):
     async def _stored_forms(self, element: T) -> list[bytes]:
         """Find an element by value. It may have been added before its class got a new field, for example."""
         codec = self._codec
-        if codec.is_canonical:
+        if codec.is_canonical:  # Each value has only one encoding, so there is no other form to find.
             return []
         wanted = codec.from_plain(codec.to_plain(element))
         stored = await self._backend.read()

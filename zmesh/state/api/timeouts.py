@@ -1,7 +1,7 @@
 """The timeouts of operations on shared state, and of watches.
 
-The default timeout is a ``DefaultTimeout``, so that it can be told from an equal number that the user has passed. If a
-timeout that the user has chosen expires, the error is marked, and higher layers can respect that choice.
+An operation that cannot reach the store in time raises ``MinorityPartition``. A job normally retries such a call
+automatically. But if the user has passed ``timeout_s``, the job's code must see the error, so the error is marked.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from zmesh.errors import MinorityPartition, RequestTimeout
 
 # A watch waits at least this long for the current value, because the first use of a store creates the store.
 FIRST_VALUE_S: Final = 30.0
-
-
+# The default of ``timeout_s`` has its own subclass of float, to tell it from a 5.0 that the user has passed.
 TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 
 
@@ -23,6 +22,7 @@ class _UserTimeoutMarker(AbstractContextManager[object, None]):
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, MinorityPartition):
             error.has_user_timeout = True
+            # If the job does not catch the error, it waits and runs again, without counting a failed attempt.
             error.is_outage_timeout = True
 
 
@@ -32,7 +32,7 @@ _NO_MARKER: Final = nullcontext()
 
 
 def marking_user_timeout(timeout_s: float | None) -> AbstractContextManager[object, None]:
-    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
+    """Return a context manager that marks an escaping ``MinorityPartition``, if the user has chosen this timeout."""
     return _NO_MARKER if timeout_s is None or isinstance(timeout_s, DefaultTimeout) else _MARKER
 
 

@@ -1,4 +1,9 @@
-"""``ItemTtls``: keeps values from expiring early because a clock is set, or because their writer's clock is behind."""
+"""``ItemTtls``: keeps values from expiring early because a clock is set, or because their writer's clock is behind.
+
+An *item* is one write to a CRDT, and its ``expires_ms`` is a wall-clock time, or 0 for never. Suppose an item has 60 s
+left, and someone sets the clock an hour ahead. The item would expire at once, so this module adds that hour to its
+``expires_ms``. Items are stored in shards, and ``number`` always means a shard's number.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +29,8 @@ PRUNE_S: Final = 60.0
 
 class _RunningTtl(Struct, frozen=True, gc=False):
     key: str
-    ends_at_ms: int  # This time is on the steady clock, which is the wall clock without its steps.
-    given_ms: int  # The item was written or received with this ``expires_ms``.
+    steady_end_ms: int  # This time is on the steady clock, which is the wall clock without its steps.
+    original_expires_ms: int  # The item was written or received with this ``expires_ms``.
 
 
 class ReceivedTtl(NamedTuple):
@@ -45,15 +50,15 @@ class ItemTtls:
     times differ, and correcting an expiry cannot bring a removed item back.
 
     A correction never moves an expiry before the time that the item came with, because this node's clock may be the
-    wrong one. After a restart, this node would trust the earlier time and remove the value from all copies, and so
-    would a node older than zmesh 0.9. Items that come from the disk or from such a node have no known ttl, and keep
-    their ``expires_ms``.
+    wrong one. An earlier time would be dangerous where only ``expires_ms`` is known: after a restart, and on nodes
+    older than zmesh 0.9. They would trust it, and remove the value from all copies too soon. Items that come from the
+    disk or from such a node have no known ttl, and keep their ``expires_ms``.
     """
 
     def __init__(self, wall_ms: Callable[[], int], steps: ClockSteps, committer: Committer) -> None:
         self._wall_ms = wall_ms
         self._steps = steps
-        self._committer = committer
+        self._committer = committer  # It writes changed shards to the disk.
         self._copies: Mapping[int, ShardCopy] = {}
         # This is the sum of all steps: the wall clock minus the steady clock.
         self._offset_ms = steps.offset_ms()
@@ -87,7 +92,7 @@ class ItemTtls:
                 self._correct(number, dot, ttl)
 
     def start(self, number: int, key: str, item: CrdtItem, ends_at_ms: int) -> None:
-        """Count the ttl of a new item in a shard. ``ends_at_ms`` must be based on the last ``follow_clock``."""
+        """Count the ttl of a new item. ``ends_at_ms`` is wall-clock time, as of the last ``follow_clock``."""
         ttl = _RunningTtl(key, ends_at_ms - self._offset_ms, item.expires_ms)
         self._running[number, item.dot] = ttl
         if ends_at_ms > item.expires_ms:
@@ -99,7 +104,7 @@ class ItemTtls:
         if ttl is None:
             return None
         now_ms = self.follow_clock()
-        left_ms = ttl.ends_at_ms + self._offset_ms - now_ms
+        left_ms = ttl.steady_end_ms + self._offset_ms - now_ms
         return max(-MAX_LEFT_MS, min(left_ms, MAX_LEFT_MS))
 
     def _item(self, number: int, key: str, dot: Dot) -> CrdtItem | None:
@@ -109,16 +114,19 @@ class ItemTtls:
     def _correct(self, number: int, dot: Dot, ttl: _RunningTtl) -> None:
         """Set an item's ``expires_ms`` to the end of its ttl on the wall clock, but not before its original value."""
         item = self._item(number, ttl.key, dot)
-        # Before its commit, an item can be amended by a write without a ttl.
+        # The item may have lost its expiry: until it is committed, a later write without a ttl changes it in place.
         if item is None or not item.expires_ms:
             return
-        expires_ms = max(ttl.given_ms, ttl.ends_at_ms + self._offset_ms)
+        expires_ms = max(ttl.original_expires_ms, ttl.steady_end_ms + self._offset_ms)
         if expires_ms != item.expires_ms:
             self._copies[number].shard.set_expiry(ttl.key, item, expires_ms)
             self._committer.schedule()
 
     def prune(self, now: float) -> None:
-        """Forget the ttls of removed items. Call this regularly."""
+        """Forget the ttls of removed items. Call this regularly.
+
+        One call moves such ttls to ``_removed``, and a call at least ``KEEP_REMOVED_S`` later drops them.
+        """
         if now < self._pruned_at + KEEP_REMOVED_S:
             return
         self._removed = {}
@@ -155,7 +163,9 @@ class ItemTtls:
             if self._item(number, key, item.dot) is None:
                 continue
             ends_at_ms = now_ms + left_ms
-            # Among clocks that agree, the time in transit must not extend a ttl.
+            # ``left_ms`` was measured before the message was sent, so ``ends_at_ms`` is late by the time in transit. A
+            # small excess over the item's own expiry is therefore ignored. Only an excess above the tolerated clock
+            # skew shows that the sender's clock is behind, and postpones the expiry.
             if ends_at_ms <= item.expires_ms + MAX_SKEW_MS:
                 ends_at_ms = min(ends_at_ms, item.expires_ms)
             self.start(number, key, item, ends_at_ms)

@@ -8,6 +8,9 @@ simply lacks the values, like any copy that is behind.
 An unreadable value that is already on the disk, or that this node writes, may exist nowhere else. So it stays on the
 disk until a *full replica*, a node that may store every key, reports that it has the value. Then the value is deleted,
 and the file is *scrubbed*: the bytes of the deleted rows are overwritten.
+
+From the first scrub on, SQLite overwrites each row that it deletes. Rows that it deleted earlier are erased only if the
+scrub also *rewrites* the whole file (``VACUUM``).
 """
 
 from __future__ import annotations
@@ -47,19 +50,25 @@ class _ShardOnDisk:
 
 
 class UnreadableValues:
-    """Filters the commits of the weak store. Used on the event loop's thread."""
+    """Filters the commits of the weak store, by shard number. Used on the event loop's thread.
+
+    A ``Commit`` has the changed rows of one shard, and each row has *items*: written values with their dots. To change
+    what the disk has of a key, this class calls ``Shard.store_again``. That puts the key into the next commit, which
+    passes through ``to_store``.
+    """
 
     def __init__(self, may_read: Callable[[str], bool]) -> None:
         self.is_restricted = False  # There are keys that this node may not read.
-        self.has_deleted = False  # Unreadable values were deleted since the last scrub.
-        self.must_rewrite = False  # The file may have remains that were deleted without being overwritten.
+        self.needs_scrub = False  # The file may have remains of unreadable values.
+        self.must_rewrite = False  # The next scrub must rewrite the whole file.
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
     def rights_changed(self, copies: Mapping[int, ShardCopy], *, is_restricted: bool) -> None:
         """Make the next commit rewrite every key that has become readable or unreadable."""
         self.is_restricted = is_restricted
-        self.has_deleted = is_restricted
+        # Rows that were deleted long ago may have left remains that this node may no longer read.
+        self.needs_scrub = is_restricted
         self.must_rewrite = is_restricted
         for number, copy in copies.items():
             state = self._shards.get(number)
@@ -106,7 +115,7 @@ class UnreadableValues:
         # Items that leave the disk must be scrubbed. For other writers' items, the file is rewritten too.
         deleted = {*on_disk, *kept_before} - to_keep
         if deleted:
-            self.has_deleted = True
+            self.needs_scrub = True
             self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
 
         if to_keep:
@@ -129,13 +138,14 @@ class UnreadableValues:
         """Record that shards are deleted from the disk."""
         for number in numbers:
             state = self._shards.pop(number, None)
+            # A shard without a state has never been filtered, so it may have had unreadable values too.
             if self.is_restricted and (state is None or state.staying):
-                self.has_deleted = True
+                self.needs_scrub = True
                 self.must_rewrite = True
 
     def failed(self) -> None:
         """Record that a commit or a scrub has failed: what it should have removed is still there."""
-        self.has_deleted = self.is_restricted
+        self.needs_scrub = self.is_restricted
         self.must_rewrite = self.is_restricted
 
     def staying(self) -> set[str]:
@@ -159,27 +169,27 @@ class DiskRedactor:
         incidents: IncidentLog,
         file_name: str,
     ) -> None:
-        """``file_name`` is the source of the incident if a scrub fails."""
+        """``own`` is this node's name. ``file_name`` is the source of the incident if a scrub fails."""
         self._own = own
-        self._access = access
-        self._access_check = access_check
+        self._access = access  # Its ``enforced`` is the policy in force, or None.
+        self._access_check = access_check  # It applies that policy to keys.
         self._clock = clock
         self._incidents = incidents
         self._file_name = file_name
         self._unreadable = UnreadableValues(access_check.may_read)
         # This node had this identity when its rights were last applied to the disk.
-        self._reader: Actor | None = None
-        self._rights_since = 0.0
+        self._applied_identity: Actor | None = None
+        self._rights_applied_at = 0.0
 
     @property
     def is_outdated(self) -> bool:
         """Whether this node's rights have changed without a new policy, because its agents have other capabilities."""
-        return self._access.enforced is not None and self._reader != self._access.actor_of(self._own)
+        return self._access.enforced is not None and self._applied_identity != self._access.actor_of(self._own)
 
     @property
     def needs_checks(self) -> bool:
         """Whether ``scrub`` and ``report_leftovers`` must be called periodically."""
-        return self._access.enforced is not None or self._unreadable.has_deleted
+        return self._access.enforced is not None or self._unreadable.needs_scrub
 
     @property
     def is_restricted(self) -> bool:
@@ -188,10 +198,11 @@ class DiskRedactor:
 
     def apply_rights(self, disk: ShardsDisk, copies: Mapping[int, ShardCopy]) -> None:
         """Make the next commit add the rows that this node may read now, and delete those that it may not."""
-        self._reader = self._access.actor_of(self._own)
-        self._rights_since = self._clock()
+        self._applied_identity = self._access.actor_of(self._own)
+        self._rights_applied_at = self._clock()
         if disk.is_ephemeral:
             return
+        # A policy that is only observed forbids nothing, but counts it if it would forbid this node to be a replica.
         if any(copy.is_replica for copy in copies.values()):
             self._access.count_replica_refusal()
         self._unreadable.rights_changed(copies, is_restricted=self._access_check.is_restricted)
@@ -215,9 +226,9 @@ class DiskRedactor:
     def scrub(self, disk: ShardsDisk) -> None:
         """Overwrite the remains of unreadable values in the background, if any were deleted since the last call."""
         unreadable = self._unreadable
-        if unreadable.has_deleted:
+        if unreadable.needs_scrub:
             rewrites = unreadable.must_rewrite
-            unreadable.has_deleted = False
+            unreadable.needs_scrub = False
             unreadable.must_rewrite = False
             disk.scrub(self._scrubbed, rewrites=rewrites)
 
@@ -230,9 +241,13 @@ class DiskRedactor:
         self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=self._file_name, reason=reason)
 
     def report_leftovers(self, now: float) -> None:
-        """Report unreadable values that are still on the disk after the time for handing them over."""
+        """Report unreadable values that are still on the disk after the time for handing them over.
+
+        After a policy change, the former replicas have ``HAND_OVER_S`` to pass their copies to the new ones. Keys that
+        this node may write are not reported.
+        """
         keys = []
-        if now >= self._rights_since + HAND_OVER_S:
+        if now >= self._rights_applied_at + HAND_OVER_S:
             keys = [key for key in self._unreadable.staying() if not self._access_check.may_write(key)]
         if keys:
             reason = (

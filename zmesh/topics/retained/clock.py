@@ -49,13 +49,14 @@ class SharedClock:
         # The key is a machine's name. The machine that has answered most recently comes last.
         self._bounds: dict[str, _OriginBounds] = {}
         self._last_comparison: _Comparison | None = None
+        # ``synchronize`` replaces this placeholder with the task of the latest comparison.
         self._comparing: asyncio.Future[None] = runtime.loop.create_future()
 
     def _own_origin(self) -> float:
         return self._runtime.wall_ns() / 1000 - self._runtime.clock() * 1e6
 
     def now_us(self) -> int:
-        """Return the shared time, in microseconds since the epoch."""
+        """Clamp the shared origin to the current bounds, and return the shared time in microseconds since the epoch."""
         own = self._own_origin()
         lows = [own]
         highs = [own]
@@ -74,6 +75,7 @@ class SharedClock:
         """Compare the clocks if that is due. Only a server that gets requests does so."""
         now = self._runtime.clock()
         last = self._last_comparison
+        # This machine's origin moves when someone sets its wall clock.
         was_set = last is None or abs(self._own_origin() - last.own_origin_us) > CLOCK_TOLERANCE_US
         is_recent = last is not None and now <= last.started_at + COMPARE_INTERVAL_S
         is_outdated = was_set or not is_recent

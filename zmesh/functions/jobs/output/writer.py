@@ -2,6 +2,9 @@
 
 Stored output is never changed. To withdraw earlier items, the writer *supersedes* them: it appends an item that lists
 their positions, and readers then discard them. A *scope* is the job's body, whose id is "", or one of its steps.
+
+For example, a step emits two values, at positions 1 and 2, and its node dies. The next attempt runs the step again. It
+first appends item 3, which supersedes 1 and 2, so that readers do not keep the step's output twice.
 """
 
 from __future__ import annotations
@@ -41,9 +44,9 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class _Emitted(NamedTuple):
     """What is needed to recognize a value when it is emitted again, or to supersede it."""
 
-    step: str
-    task: bytes
-    digest: int
+    step: str  # The step's title, or "" for the job's body.
+    task: bytes  # The *path* of the emitting asyncio task: an id that is the same in every attempt.
+    digest: int  # The hash of the value's JSON.
 
 
 class ScopeRun:
@@ -83,6 +86,8 @@ class ScopeRun:
         if self.expected[positions[0]].digest != emitted.digest:
             if not self._is_replaying():
                 return False
+            # If an equal value was emitted at another position, match that one, unless it is matched already. A value
+            # that was never emitted stands for the task's next one.
             positions = self._by_digest.get(emitted.digest, positions)
         if self._skip_to_expected(positions):
             del self.expected[positions.popleft()]
@@ -109,15 +114,17 @@ class OutputWriter:
     superseded. The job's body, and a step that has steps of its own, are replayed: values that they repeat are
     dropped, and earlier values that they do not repeat are superseded.
 
-    Batches go through the journal, which fences them and keeps their order. A step queues its last batch before its
-    result. Any thread may call ``emit``; the other methods belong to the event loop.
+    Items are stored in batches. The ``JobJournal`` writes them to the Raft store in order, and only while this worker
+    still holds its ``Claim`` on the job. A step queues its last batch before its result.
+
+    Any thread may call ``emit``; the other methods belong to the event loop.
     """
 
     def __init__(self, claim: Claim, journal: JobJournal, lifecycle: Lifecycle) -> None:
         self.size_bytes = 0
         self._claim = claim
         self._journal = journal
-        self._lifecycle = lifecycle
+        self._lifecycle = lifecycle  # It runs the attempt's tasks, and knows when the attempt is over.
         self._lock = threading.RLock()
         # This is the position of the last item in the output.
         self._position = 0
@@ -156,7 +163,10 @@ class OutputWriter:
         return not scope or bool(self._journal.entries_of(scope))
 
     def begin_run(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> ScopeRun:
-        """Return the run to which values are attributed while it is the ``OUTPUT_SOURCE``. Call ``end_run`` later."""
+        """Begin a run of the scope with the id ``scope`` and the title ``step``. Call ``end_run`` later.
+
+        The caller puts the result into the context variable ``OUTPUT_SOURCE``, where ``emit`` finds it.
+        """
         outer = OUTPUT_SOURCE.get()
         depth = outer.depth + 1 if scope and isinstance(outer, ScopeRun) else 0
         run = ScopeRun(self, scope, encodable(step[:MAX_LABEL_CHARS]), is_replaying, depth)
@@ -211,6 +221,7 @@ class OutputWriter:
         if isinstance(run, ScopeRun) and run.writer is self:
             return run
         run = next(reversed(self._runs), None)
+        # The newest run and those that enclose it are ``depth + 1`` runs. Any further one runs beside them.
         if run is not None and len(self._runs) > run.depth + 1:
             raise UsageError(
                 "context.emit() cannot tell to which of the running steps this thread belongs: start it with "
@@ -219,7 +230,7 @@ class OutputWriter:
         return run
 
     def supersede_step(self, scope: str) -> None:
-        """Withdraw the output of a step that has no result. A cancelled job keeps it, unless it is retried."""
+        """Withdraw the output of a step that has no result. Does nothing if the job has been cancelled."""
         if not self._claim.is_cancelled:
             with self._lock:
                 self._supersede(scope, list(self._provisional.get(scope, ())))
@@ -269,11 +280,13 @@ class OutputWriter:
                 while self._pending and size < BATCH_BYTES:
                     batch.append(msgspec.Raw(self._pending.popleft()))
                     size += len(batch[-1])
+                # Output needs storage format 6, so older workers must no longer run this job.
                 journal.require_format_6()
                 last_position = self._position - len(self._pending)
                 journal.add(journal.put_value(batch_name(last_position), _encode(batch)))
                 journal.data_bytes += BATCH_OVERHEAD_BYTES
                 self.size_bytes += BATCH_OVERHEAD_BYTES
+                # The job's status shows the size of its data. To save writes, small changes are not stored.
                 if journal.data_bytes - self._claim.record.data_bytes > DATA_BYTES_TOLERANCE:
                     self._claim.update(data_bytes=journal.data_bytes)
 

@@ -126,7 +126,7 @@ class InboundSequence:
         # receiver asks the sender to resend the uncommitted messages.
         self.rolled_back_to = -1
         self.waiting: deque[PendingSpan] = deque()
-        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        # This counts the spans in ``waiting`` that have expired (``is_gone``), and are not removed yet.
         self.gone = 0
         # These are the messages that the handler is working on.
         self.out: PendingSpan | None = None
@@ -151,6 +151,7 @@ class InboundSequence:
         self.gone += 1
         if self.waiting and self.waiting[0] is pending:
             self.retry_at = None
+        # Up to ``SPARE`` obsolete entries are not worth a compaction.
         if self.gone > SPARE and self.gone * 2 > len(self.waiting):
             self.waiting = deque(pending for pending in self.waiting if not pending.is_gone)
             self.gone = 0
@@ -205,7 +206,7 @@ class DurableReceiver:
 
     Its methods return effects, which the driver must carry out in order.
 
-    A *sequence* is the stream of messages from one sender's journal to one agent, at one priority. The driver checks
+    The driver names a sequence by its ``SequenceKey``, and an ``InboundSequence`` holds its state. The driver checks
     arriving messages with ``first_new``, and commits the new ones to the journal. After that check, another copy counts
     as a duplicate, but only committed messages are acknowledged and delivered. The driver must commit a sequence's
     messages in order, and stop at the first commit that fails.
@@ -236,10 +237,11 @@ class DurableReceiver:
         self._expiring = 0
         # Each of these sequences is delivering a message that is suspected of an earlier crash. The value is true if
         # the message is on its last allowed attempt.
-        self._candidates: dict[InboundSequence, bool] = {}
-        # These sequences wait for the deliveries in ``_candidates`` to finish. Their next messages may have crashed a
-        # process too. Running such messages separately shows which one causes the crash.
+        self._running_candidates: dict[InboundSequence, bool] = {}
+        # The next message of each of these sequences is a poison candidate that waits for the running candidates.
+        # Running such messages separately shows which one causes the crash.
         self._blocked: dict[InboundSequence, None] = {}
+        # Until this time, a last attempt also blocks the candidates without recorded attempts (see ``ISOLATION_S``).
         self._isolated_until = 0.0
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
@@ -280,6 +282,7 @@ class DurableReceiver:
         """Free the state of the idle sequences, and keep only the last message number of each."""
         busy = {}
         for key, sequence in self.sequences.items():
+            # A sequence whose last commit has failed still expects those messages again.
             is_receiving = sequence.uncommitted or sequence.rolled_back_to == sequence.last
             if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
                 busy[key] = sequence
@@ -311,7 +314,7 @@ class DurableReceiver:
         return state.last if state is not None else self._last_numbers.get(sequence, 0)
 
     def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
-        """Check the incoming messages ``first`` to ``last``, and return the number of the first new message.
+        """Accept the new messages among ``first`` to ``last``, and return the number of the first of them.
 
         Returns ``last + 1`` if all are duplicates. ``after`` is the number of the preceding message. If that message is
         missing, the result is None, and the driver must store nothing.
@@ -491,7 +494,8 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Delete the messages that the sender has reassigned to other agents, and resume delivering the rest.
 
-        A running handler is not interrupted.
+        For example, the spans 1-6 and 7-9 wait. The sender says that up to 6 (``last``), only 1 and 2 are still
+        this agent's (``left``). Then 3 to 6 are deleted. A running handler is not interrupted.
 
         Args:
             last: Messages with a higher number are kept.
@@ -563,6 +567,7 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
         state = self._sequence_of(sequence)
+        # No number and no range is exempt, so exactly the given spans are cut.
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
         self.wake(state)
@@ -600,6 +605,7 @@ class DurableReceiver:
             if pending.span.first > last or not is_covered(pending.span):
                 state.waiting.append(pending)
                 continue
+            # Split the span into ``(first, last, is_kept)`` parts, which lie inside or outside the ranges of ``left``.
             parts = list(parts_in(pending.span.first, pending.span.last, left))
             if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
                 state.waiting.append(pending)
@@ -683,7 +689,7 @@ class DurableReceiver:
         sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
         self._schedule(sequence.retry_at, self._retry, sequence)
 
-    # -- steps ---------------------------------------------------------------------------------------------------------
+    # -- starting deliveries -------------------------------------------------------------------------------------------
 
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         """Fire the due timers, start all possible deliveries, and return ``effects`` with the new effects added."""
@@ -730,17 +736,16 @@ class DurableReceiver:
 
         A candidate gets its last attempt alone, so that it is not blamed for another message's crash.
         """
-        is_last = pending.attempts > 0 and pending.attempts == self._attempts - 1
-        # ``has_last`` is true if another message in ``_candidates`` is on its last attempt. Checking the first entry is
-        # enough, because a last attempt starts only while ``_candidates`` is empty.
-        has_last = next(iter(self._candidates.values()), False)
-        would_not_be_alone = is_last and self._candidates
-        would_disturb_other = has_last and (pending.attempts or now < self._isolated_until)
+        is_last_attempt = pending.attempts > 0 and pending.attempts == self._attempts - 1
+        # Checking the first entry is enough, because a last attempt starts only while no other candidate runs.
+        is_other_on_last_attempt = next(iter(self._running_candidates.values()), False)
+        would_not_be_alone = is_last_attempt and self._running_candidates
+        would_disturb_other = is_other_on_last_attempt and (pending.attempts or now < self._isolated_until)
         if would_not_be_alone or would_disturb_other:
             self._blocked[sequence] = None
             return False
-        self._candidates[sequence] = is_last
-        if is_last:
+        self._running_candidates[sequence] = is_last_attempt
+        if is_last_attempt:
             self._isolated_until = now + ISOLATION_S
             self._schedule(self._isolated_until, self._wake_blocked, None)
         return True
@@ -804,8 +809,8 @@ class DurableReceiver:
             sequence.out = None
         sequence.agent.running -= 1
         # Blocked poison candidates may start once a last attempt has ended, or no other candidate is running.
-        was_last = self._candidates.pop(sequence, None)
-        if was_last is not None and (was_last or not self._candidates):
+        was_last_attempt = self._running_candidates.pop(sequence, None)
+        if was_last_attempt is not None and (was_last_attempt or not self._running_candidates):
             self._wake_blocked()
         if pending is not None:
             sequence.waiting.appendleft(pending)

@@ -3,6 +3,8 @@
 A *member* is a replica of the store. The store is *absent* while it is known to be unavailable, and calls then fail at
 once. A busy leader may *defer* a large result: it answers only with the size, and the client asks again when it has
 room for that many bytes.
+
+A *session* here is a lease under which this node numbers its commands. It is unrelated to the sessions of links.
 """
 
 from __future__ import annotations
@@ -70,13 +72,15 @@ from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREF
 
 # The store keeps a node's session for this long after its last renewal.
 SESSION_S: Final = 30.0
+# A command is retried after this long if the store says that its session has too many unanswered ones.
 SESSION_RETRY_S: Final = 0.01
 # A full session is checked at this interval, until its oldest command is answered.
 FULL_SESSION_S: Final = 0.05
 # This many commands may run at once. The store remembers the results of somewhat more.
 IN_FLIGHT: Final = 1000
-# This many candidates enter the queues of locks at once. Otherwise a burst would take all its locks before the first
-# release gets a slot, and the node would have to renew and poll all their leases meanwhile.
+# At most this many callers may be joining the queues of locks at once. Without a limit, a burst of callers would fill
+# all ``IN_FLIGHT`` slots, and the commands that release locks would wait behind them. Meanwhile, the node would have to
+# renew and poll all their leases.
 MAX_ENTERING: Final = 128
 # On a slow store, a default timeout allows for this many round trips, including a redirect, a session and a margin.
 ROUND_TRIPS: Final = 4
@@ -112,6 +116,7 @@ class StrongClient(StrongStore):
 
         Args:
             exists: Returns whether any node runs a replica.
+            quorum_monitor: Tracks whether a majority of the voters is up, and explains it if not.
             candidates: Returns the nodes to which an operator may give a vote.
             check: Raises ``Refused`` if the mesh's policy does not allow this node a transaction.
             least_wait_s: A lower bound for internal timeouts, for slow networks.
@@ -143,10 +148,12 @@ class StrongClient(StrongStore):
 
     @property
     def exists(self) -> bool:
+        """Whether a node runs a replica, or the store is starting."""
         return self._exists() or self._quorum_monitor.is_starting
 
     @property
     def absence(self) -> str:
+        """Why the store is known to be unavailable, or "" if it is not."""
         return self._quorum_monitor.absence
 
     async def _fail_for_absence(self) -> None:
@@ -350,6 +357,7 @@ class StrongClient(StrongStore):
 
     @asynccontextmanager
     async def turn_to_queue(self, timeout_s: float) -> AsyncIterator[None]:
+        """Limit how many callers join the queues of locks. Each gets its lease and writes its key in this block."""
         if self._entering.locked():
             await self._wait_within(self._deadline(timeout_s), self._entering.acquire())
         else:
@@ -360,6 +368,7 @@ class StrongClient(StrongStore):
             self._entering.release()
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
+        """Get a lease, and renew it until ``revoke``. ``lost`` is called when it can no longer be relied on."""
         deadline = self._deadline(timeout_s)
         started_at = self._requests.store_started_at
         lease = await self._grant(ttl_s, deadline)
@@ -371,6 +380,7 @@ class StrongClient(StrongStore):
         return lease
 
     async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
+        """Renew leases, and return those that are still valid."""
         if len(leases) > MAX_COMMANDS:
             first, rest = await asyncio.gather(
                 self.renew(leases[:MAX_COMMANDS], timeout_s), self.renew(leases[MAX_COMMANDS:], timeout_s)
@@ -410,9 +420,11 @@ class StrongClient(StrongStore):
     async def _find_store(self, timeout_s: float) -> bool:
         """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
 
-        It does not call ``members``, which would create the store.
+        It does not call ``GroupRequests.members``, which would create the store.
         """
         quorum_monitor = self._quorum_monitor
+        # ``known`` lists the members that this node has heard of. If there are none, ask the *informants*: the oldest
+        # nodes, which may remember a store that is down.
         if not self._exists() and not quorum_monitor.known:
             await asyncio.gather(*map(self._status_of, quorum_monitor.informants()))
 
@@ -420,6 +432,7 @@ class StrongClient(StrongStore):
             """Whether the store is running, was never created, or is known to be down."""
             if self._exists() or not quorum_monitor.known:
                 return True
+            # ``missing`` lists the voters that a majority lacks. With ``()``, it uses those that this node knows.
             return bool(self.absence or quorum_monitor.missing(voters=()))
 
         await _poll_until(is_decided, timeout_s)
@@ -428,10 +441,12 @@ class StrongClient(StrongStore):
         return self._exists()
 
     async def report(self, timeout_s: float) -> StrongStatus:
+        """Check that the store works, and return its ``status`` with the operator's choices of voters."""
         status = await self.status(timeout_s)
         if not status.voters:
             return status
         if not status.leader:
+            # Tell the monitor who the voters are, so that it can name those that are down.
             self._quorum_monitor.hear(status.node_id, [voter.node_id for voter in status.voters])
             return replace(status, absence=self._quorum_monitor.explain())
         # This read also proves that the store works. A leader that was cut off may not have noticed that yet.
@@ -442,6 +457,7 @@ class StrongClient(StrongStore):
         choices = VoterPlan.of(items).choices
         added = tuple(name for name, vote in choices.items() if vote)
         removed = tuple(name for name, vote in choices.items() if not vote)
+        # The keys that record the voters are internal, and are left out of the count.
         return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
 
     async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
@@ -456,7 +472,7 @@ class StrongClient(StrongStore):
         voter_plan = VoterPlan.of(items)
         self._validate_choice(name, vote, status, voter_plan)
         await self.transact(Txn((), (choice,)), timeout_s)
-        after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
+        new_plan = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
 
         async def is_done() -> bool:
             current = await self.status(timeout_s)
@@ -465,7 +481,7 @@ class StrongClient(StrongStore):
                 return False
             if vote:
                 return name in voters
-            return not any(map(after.is_removed, voters))
+            return not any(map(new_plan.is_removed, voters))
 
         if vote is not None and not await _poll_until(is_done, timeout_s):
             raise NetworkError(
@@ -553,6 +569,7 @@ class StrongClient(StrongStore):
         return None if description is None else _status(node_id, description)
 
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
+        """Send a node ``make(ticket)``, where the ticket is a new request id. Returns None without an answer."""
         try:
             answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
         except MinorityPartition:
@@ -565,6 +582,7 @@ class StrongClient(StrongStore):
         return self._watches.watch(watched, since)
 
     def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        """Watch a prefix with the lowest latency, by preferring the leader to other members."""
         return self._watches.watch(Range(prefix), since, prefers_leader=True)
 
     def rights_changed(self) -> None:
@@ -575,6 +593,7 @@ class StrongClient(StrongStore):
         changed.set()
 
     def why_denied(self, key: str) -> str:
+        """Why the policy forbids this node to write a key, or "" if it does not."""
         try:
             self._check(Txn((), (Put(key, b""),)))
         except Refused as refusal:
@@ -592,6 +611,7 @@ class StrongClient(StrongStore):
         return 0.0
 
     def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        """Like ``watch``, but once it has begun, it pauses while the policy forbids it."""
         return self._watches.watch(watched, since, may_pause=True)
 
     async def close(self, error: NetworkError) -> None:

@@ -11,6 +11,9 @@ each wakeup goes through three stages:
 2. It is *due* once the real timer has expired or the thread has returned (``on_due``). The job does not know that yet.
 3. It is *fired* when the clock runs its callback (``fire``). A replay can also fire a timer that is not due yet.
 
+The job's code is also woken by *results*, or outcomes, of its steps and other operations. The ``Driver``
+(``replay/driver.py``) delivers those. During a replay, it walks through the history, and moves this clock along.
+
 The recorded order cannot always be kept. A deploy may add or move a timer, and storage formats before 6 record no
 wakeups. The replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
 """
@@ -30,7 +33,8 @@ MICROSECONDS: Final = 1_000_000
 # A job gets this many event loop iterations to react to one result or timer before the next is delivered. One iteration
 # is not enough, because a result takes two to pass through each nested ``gather``, ``wait`` or ``wait_for``.
 SETTLE_TICKS: Final = 24
-# ``WakeupSource.function`` says what a job waits for. Any value other than these three means a timeout.
+# A ``WakeupSource`` identifies the place at which a job waits. Its field ``function`` is the kind of wait: one of these
+# three values, or any other for a timeout.
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
 # This marks a timer that the job sets with ``call_later`` or ``call_at``.
@@ -103,9 +107,10 @@ class ScopeClock:
         self._last_us = 0
         # These lists are pruned lazily, so they may include wakeups that have fired or were cancelled.
         self._wakeups: dict[WakeupSource, list[Wakeup]] = {}
-        self._prune_at = MAX_SOURCES
+        self._prune_at = MAX_SOURCES  # ``add`` prunes ``_wakeups`` when it has more sources than this.
 
-        # In live mode, these wakeups are due, and wait for the end of the countdown.
+        # In live mode, a *countdown* of event loop iterations lets the job react to one event before it gets the next.
+        # These wakeups are due, and wait for the end of the countdown.
         self._due: list[Wakeup] = []
         self._is_counting_down = False
         # This is true while the ``Driver`` has a result to deliver, and waits for the countdown to end.
@@ -224,6 +229,7 @@ class ScopeClock:
 
     def _fire_due(self) -> None:
         """Log and fire one batch of due wakeups, and begin the countdown in which the job reacts to them."""
+        # The history stores a batch as one ``WakeupGroup``, which has room for ``MAX_SOURCES`` wakeups.
         wakeups = [wakeup for wakeup in dict.fromkeys(self._due[:MAX_SOURCES]) if wakeup.is_pending]
         del self._due[:MAX_SOURCES]
         if wakeups:
@@ -267,6 +273,7 @@ class ScopeClock:
             self.is_exact = False
             self._loop_time_at_zero = self._loop.time() - self._last_us / MICROSECONDS
             for wakeup in self.pending():
+                # A finished thread has a ``due_us`` of 0, and so is due at once. A running one reports itself later.
                 if wakeup.can_fire:
                     self._loop.call_at(self._loop_time_at_zero + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
@@ -291,6 +298,7 @@ class ScopeClock:
     def next_among(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
         """Return the earliest pending timer or finished thread that belongs to one of ``sources``, or None.
 
+        The replay uses this for a long series of wakeups, of which the history has the sources but not the order.
         ``ANY_SOURCE`` is a wildcard that matches everything that is due by ``until_us``.
         """
         self._assign_deadlines(self._last_us)
@@ -307,7 +315,10 @@ class ScopeClock:
         self._last_us = max(self._last_us, time_us)
 
     def restart_at(self, time_us: int) -> None:
-        """Advance the clock to ``time_us``, and restart each pending timer with its full delay."""
+        """Advance the clock to ``time_us``, and restart each pending timer with its full delay.
+
+        The replay uses this for a jump that must not make timers expire, as when it skips the rest of the history.
+        """
         self._new_timers = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
         self._timers.clear()
         self._last_us = max(self._last_us, time_us)
