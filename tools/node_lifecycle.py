@@ -35,6 +35,7 @@ _log = logging.getLogger("zmesh.node")
 
 # This is the timeout for each ``stop()`` hook, and for the shutdown code of each lifespan.
 STOP_TIMEOUT_S: Final = 10.0
+# The user's code also counts as failed if it calls ``sys.exit``, or awaits a cancelled task.
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
 
@@ -49,8 +50,10 @@ async def running(
     """
     from zmesh.node.network import node_of
 
+    # Tell the library that this program handles the stop signals itself.
     node_of(network).is_supervised = True
     async with contextlib.AsyncExitStack() as stack:
+        # ``starting`` tells the startup watchdog that the process is not ready yet.
         with starting():
             agents = await stop.unless_set(_start(network, application, stack, stop, watchdog))
         yield agents or []
@@ -204,7 +207,7 @@ async def _call_start(definition: AgentDefinition, start: Callable[..., object],
 
 
 def _is_own_cancellation(error: BaseException) -> bool:
-    """Whether this task was cancelled. A hook that awaits another, cancelled task has failed with the same error."""
+    """Whether ``error`` is the cancellation of this task, and not that of another task which a hook has awaited."""
     return isinstance(error, asyncio.CancelledError) and is_cancelled()
 
 

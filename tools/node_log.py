@@ -25,6 +25,7 @@ NODE: Final = "zmesh.node"
 DEFAULT_LEVEL: Final = "warning"
 # Lines of console output may begin with one of these markers. The log omits the marker, and shows a log level instead.
 MARKERS: Final = ("+ ", "- ", "? ", "! ")
+# Incidents of these kinds are logged as errors, and all others as warnings.
 ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_failed")
 
 
@@ -53,11 +54,11 @@ class NodeLog:
         """Send the output of Python's ``logging`` to this log for the duration of the ``with`` block."""
         with logging_to(self.console, self._level or DEFAULT_LEVEL) as handler:
             handler.setFormatter(self._formatter)
-            handler.addFilter(_is_no_incident)
+            handler.addFilter(_is_not_incident)
             # Without ``--log-level``, accept all levels, so that the application can make its own loggers more verbose.
             if not self._level:
                 handler.setLevel(logging.NOTSET)
-                handler.addFilter(_is_no_mdns_warning)
+                handler.addFilter(_is_not_mdns_warning)
             yield
 
     def event(self, report: Report, level: int = logging.INFO, source: str = NODE, *, always: bool = False) -> None:
@@ -86,11 +87,11 @@ class NodeLog:
         self.event(report, level, incident.source or NODE)
 
 
-def _is_no_incident(record: logging.LogRecord) -> bool:
+def _is_not_incident(record: logging.LogRecord) -> bool:
     """Filter out the library's log records of incidents, which ``NodeLog.incident`` already writes."""
     return not hasattr(record, "zmesh_incident")
 
 
-def _is_no_mdns_warning(record: logging.LogRecord) -> bool:
+def _is_not_mdns_warning(record: logging.LogRecord) -> bool:
     """Filter out zeroconf's warnings about interfaces without multicast. zmesh itself reports if mDNS is unusable."""
     return record.name != "zeroconf" or record.levelno > logging.WARNING

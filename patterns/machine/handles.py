@@ -3,6 +3,8 @@
 A *handle* is the object that a user holds. It wraps a driver, which runs the pattern's state machine. Each pattern has
 a private class with its constructor, such as ``_LazyPirateClient``. Its two public classes combine that class with
 ``BlockingHandle`` or ``AsyncHandle``, which choose the driver. The other classes here add a method each.
+
+``Item`` is the type of what the state machine delivers to the user, such as a reply.
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ class DirectServer(Handle[Item]):
     """A server to which clients connect without a broker, so that it can tell who they are."""
 
     def caller(self) -> str | None:
-        """In a handler, return the name that the ``IronhouseDoor`` has for the client, or None without one.
+        """In a handler, return the client's name, or None if no ``IronhouseDoor`` has authenticated the client.
 
         Raises:
             UsageError: No handler is running in this thread or task.

@@ -25,6 +25,7 @@ class RecordedPublication(msgspec.Struct, frozen=True):
     group: str
     payload: str
     event: Literal["message"] = "message"
+    # ``encoding`` says how the bytes are written in ``payload``, and ``format`` what those bytes contain.
     encoding: Literal["utf-8", "base64"] = "utf-8"
     format: Literal["bytes", "json", "packed"] = "bytes"
     key: str = ""
@@ -49,6 +50,7 @@ def read_recording(data: bytes, name: str) -> tuple[list[RecordedPublication], l
                 # A null group marks a broadcast or a direct message. A missing group is an error, raised below.
                 unpublished += 1
             elif kind == "message" or "payload" in event:
+                # An event of another kind that has a payload is refused here, instead of being skipped silently.
                 messages.append(_checked_message(event))
         except (msgspec.ValidationError, ValueError, UsageError) as error:
             raise UsageError(f"line {line} of {name} is not a recorded message ({error}): {_ADVICE}") from None

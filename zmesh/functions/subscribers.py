@@ -83,6 +83,7 @@ class SubscriberServer:
         self._function = function
         self._is_plain = not is_coroutine_function(function)
         self._network = network
+        # This factory creates the ``zmesh.Context`` of a call, if the function takes one.
         self._context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
         # On the fast path, ``_handle`` awaits the function directly, without ``_call``.
@@ -96,8 +97,8 @@ class SubscriberServer:
 
     async def start(self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None) -> Agent:
         """Register the agent, and subscribe it."""
-        subscription, declared = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
-        concurrency = declared if concurrency is None else concurrency
+        subscription, declared_concurrency = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
+        concurrency = declared_concurrency if concurrency is None else concurrency
         check_function_options(FunctionOptions(self.name, concurrency))
         if subscription.newest and concurrency != 1:
             raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
@@ -109,12 +110,12 @@ class SubscriberServer:
         runtime.on_close.append(self._threads.close)
         self._agent = self._node.agent_manager.register(
             queue_member_id(self._node, subscription) if agent_id is None else agent_id,
-            (),
-            typing.cast("Handler", self._handle),
-            {"name": self.name, "topic": subscription.topic},
-            health,
-            1,
-            max(QUEUE_LIMIT, concurrency),
+            capabilities=(),
+            handler=typing.cast("Handler", self._handle),
+            metadata={"name": self.name, "topic": subscription.topic},
+            health=health,
+            weight=1,
+            mailbox_limit=max(QUEUE_LIMIT, concurrency),
             concurrency=concurrency,
         )
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
@@ -140,6 +141,7 @@ class SubscriberServer:
         module = getattr(self._function, "__module__", "")
         if module == "__main__":
             module = Path(sys.argv[0]).name
+        # A durable queue group's record has room for 255 characters of the name.
         return f"{module}:{self.name}"[-255:]
 
     def _report_gap(self, missed: MissedMessages) -> None:
@@ -150,11 +152,13 @@ class SubscriberServer:
 
     async def _handle(self, message: ReceivedMessage, following: deque[ReceivedMessage] | None = None) -> None:
         """Handle one event. ``following`` has further events, which a plain function may handle in the same thread."""
+        # A gap is reported while older events may still be queued. It applies once the mailbox has got past those.
         while self._gaps and self._gaps[0] <= self._mailbox.position:
             self._gaps.popleft()
             self._has_gap = True
 
-        # Skip messages that are not events. During a handover, also skip the events that belong to the other process.
+        # Skip messages that are not events. During a handover, also skip an event that the old process has already
+        # dealt with (``is_repeat``), or that ``set_aside`` now saves for the new process.
         handover = self._handover
         topic = message.group
         if topic is None or (handover is not None and (handover.is_repeat(message) or handover.set_aside(message))):
@@ -170,6 +174,8 @@ class SubscriberServer:
         function = self._function
         invocation = None
         if self._context is not None:
+            # The context needs an object for the running call. ``PlainCall`` is the kind that, unlike a job, records
+            # nothing. It gets the same pool for the function and for its steps.
             invocation = PlainCall(message, self._threads, self._threads, ())
             invocation.use_middleware(self._middleware, self.name)
             function = partial(function, self._context(invocation))
@@ -181,8 +187,10 @@ class SubscriberServer:
         except BaseException as error:
             if invocation is not None:
                 invocation.stop()
+            # This call turns an exception such as ``SystemExit`` into a ``RuntimeError``, and otherwise returns.
             raise_as_failure(error)
             raise
+        # A process that is being replaced records what it still handles, so that the new process does not repeat it.
         if handover is not None and handover.handled_since_pause is not None:
             handover.record_handled(message)
 
@@ -202,6 +210,7 @@ class SubscriberServer:
         """In a thread, call a plain function for one event after the other, until it raises or returns an awaitable."""
         handover = self._handover
         result = copy_context().run(first)
+        # Most functions return None, which saves the slower test.
         while result is None or not inspect.isawaitable(result):
             try:
                 message = following.popleft()
@@ -267,7 +276,9 @@ def _forwarder(cls: type, method: Any, options: SubscriberOptions, network: Any)
 
     The subscription must have a queue. Otherwise every node that hosts the actor's class would forward the same event.
     """
-    signature = Signature(MethodType(method, cls)) if is_decorated(method) and options.subscription.queue else None
+    can_be_forwarded = is_decorated(method) and options.subscription.queue
+    # Binding the method removes ``self`` from its signature.
+    signature = Signature(MethodType(method, cls)) if can_be_forwarded else None
     if signature is None or len(signature.names) != 2:  # The second name is ``key``.
         raise UsageError("in an actor, it needs @zmesh.function, queue= and one parameter for the event")
     parameter, _ = signature.names

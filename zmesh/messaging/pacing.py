@@ -69,8 +69,8 @@ DENSE_GAP_S: Final = 0.0003
 STREAM_END_S: Final = 0.05
 # Waiting was useful if this many further messages have joined the frame.
 MIN_COALESCED: Final = 2
-# Each dense frame adds a point to its queue's score, and messages wait only from this score on. Until then, a fast
-# stream overloads its receiver with small frames.
+# Each dense frame adds a point to its queue's score, and messages wait only from this score on. A higher value would
+# let a fast stream overload its receiver with small frames for longer.
 START_POINTS: Final = 64
 # Each wait costs this many points, which can make the score negative. This protects two agents that take turns: their
 # frames are dense, but no further message ever joins a waiting one. After such a useless wait, the queue must earn the
@@ -191,7 +191,10 @@ class SendPacer:
         return True
 
     async def flush(self, result: T) -> T:
-        """Send everything that is queued, and return ``result``. Yields to the event loop if sending requires that."""
+        """Send everything that is queued, and return ``result``. Yields to the event loop if sending requires that.
+
+        ``result`` is only passed through, so that a sender can flush and return its receipt in one expression.
+        """
         send_began_at = self._active_at
         for flush in self.on_flush:
             flush()

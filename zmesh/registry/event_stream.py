@@ -44,7 +44,7 @@ class EventStream(Generic[T]):
             watcher.end()
 
     async def watch(self, first: Callable[[], Iterable[First]]) -> AsyncGenerator[First | T]:
-        """Yield the events of ``first()``, and then every new one.
+        """Yield the snapshot that ``first()`` returns, and then every new event.
 
         ``first`` is called when the iteration begins. Events are kept from that moment on, so nothing is missed. Raises
         ``NetworkError`` when the watcher is too far behind.

@@ -107,6 +107,7 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
 
     def checked(self) -> Self:
         """Raise ``UsageError`` if the options are invalid for a typed or a durable subscription."""
+        # Refuse MQTT's wildcards, which would be taken for ordinary characters here.
         hint = mqtt_hint(checked_group(self.topic))
         if hint:
             raise UsageError(hint)
@@ -138,8 +139,8 @@ class EventBatch(Struct, omit_defaults=True):
     know that the subscriber has *finished* an event. It then sends an empty batch after the event, because the
     subscriber takes that batch only when it is ready for more.
 
-    A client that is attached to a node in another process saves these round trips. It confirms each batch only when it
-    asks for the next one.
+    A client that is attached to a node in another process saves these round trips. It reports a batch as taken only
+    when it asks for the next one, by which time the batch is also finished.
     """
 
     events: list[EncodedEvent] = []

@@ -33,11 +33,12 @@ _NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
 _WILDCARD_HOSTS = ("*", "0.0.0.0", "::")
 
-# Each discovery service has a pattern for its URLs, a default port, and examples for error messages.
+# An etcd or Consul URL may end with a query string.
 _QUERY = r"/?(?:\?(?P<query>.*))?"
 # These query parameters configure TLS in an etcd or Consul URL. The names match the options of curl and etcdctl.
 _TLS_OPTIONS = ("cacert", "cert", "key")
 
+# Each discovery service has a pattern for its URLs, a default port, and examples for error messages.
 _ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/?]+)" + _QUERY)
 _ETCD_PORT = 2379
 _ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://USER:PASSWORD@HOST"
@@ -103,7 +104,7 @@ DiscoveryAddress = ConsulAddress | EtcdAddress | DnsAddress
 def parse_address(address: str) -> tuple[str, int]:
     """Parse a listening address into ``(host, port)``. Raises ``ConfigurationError``.
 
-    The host ``*`` means all interfaces. Port 0 means any free port.
+    The host ``*`` means all interfaces. Port 0 means any free port, and no port means ``DEFAULT_PORT``.
     """
     host, port = _split(address)
     return host, _parse_port(port, address)

@@ -1,4 +1,7 @@
-"""What the handlers of routes know about a request: its gateway, and who is calling."""
+"""What the handlers of routes know about a request: its gateway, and who is calling.
+
+``gateway/application.py`` authenticates a request before its handler runs, and leaves the results in the ASGI scope.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,9 @@ zmesh's own control records are exempt from both limits.
 A *session* is the numbered stream of records in one direction. A *bare* frame has no records, and carries only an
 acknowledgement or control data. A *bundle* is one buffer with several large payloads (``large_payloads.py``).
 
+A *probe* is a bare frame that asks the peer for its acknowledgement and credit limit. A peer that has missed records
+asks for a *rewind*, which sends all unacknowledged frames again.
+
 A link is an ``Outbox``. Senders check only its ``budget``, the bytes that they may append without flushing or waiting::
 
     budget_base = min(credit left, congestion window left, frame_bytes)
@@ -197,6 +200,8 @@ class Link(FrameOutbox):
         self._wall_ns = runtime.wall_ns
         self.node_id = node_id
         self.remote_incarnation = remote_incarnation
+        # ``session`` is the number of the outgoing session, and ``sending`` is its state machine. ``sending.held`` has
+        # the unacknowledged frames.
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
@@ -228,8 +233,10 @@ class Link(FrameOutbox):
             partial(table.link_connected, node_id), partial(table.link_disconnected, node_id)
         )
         self.connection = LinkConnection(runtime, node_id, address, self.transport, table.wake)
+        # The reserve lets urgent records exceed the credit and the congestion window by a small amount.
         self._reserve = UrgentReserve(self.sending)
         self._large = LargePayloadSender(self, self.sending, self.transport, runtime.clock)
+        # Replies that cannot be sent at once wait here, so that their handlers need not wait.
         self.answers = AnswerSender(self, self.sending, self._large, self._reserve, runtime)
         self.add_to_bundle = self._large.add_to_bundle
         self.send_large = self._large.send
@@ -248,6 +255,7 @@ class Link(FrameOutbox):
         self._flush_scheduled = False
         if self.closed is not None:
             return
+        # First send what cannot share the frame of the records: repairs, and control messages if there are too many.
         if self.controls and len(self.controls) > MAX_FRAME_CONTROLS:
             self._send_bare()
         if not self.record_groups or self.repairs:
@@ -271,6 +279,7 @@ class Link(FrameOutbox):
         data = self.encode_frame(first, record_groups)
         # If this frame is full of large records, allow a larger frame next time. Requests and replies are an
         # exception: with small frames, the peer can handle one frame while this node fills the next.
+        # The range of kinds below covers REQUEST, REPLY and FAILURE. Only labelled messages have ``ids``.
         is_full = self.budget <= 0
         is_full_of_large_records = is_full and len(data) > count * BURST_RECORD_BYTES
         if is_full_of_large_records and not REQUEST <= record_groups[0].kind <= FAILURE:
@@ -401,6 +410,7 @@ class Link(FrameOutbox):
         self.wake_senders()
 
     def _take_reserve(self, priority: int, size: int) -> bool:
+        """Whether an urgent record may be sent without room. If so, this charges it to the reserve."""
         return self._is_budget_open and self._reserve.take(priority, size)
 
     def _reserve_left(self, priority: int, room: int) -> int:
@@ -411,6 +421,7 @@ class Link(FrameOutbox):
 
     @property
     def whole_bytes(self) -> int:
+        """The size up to which a payload is sent in one piece, instead of in chunks."""
         return self._congestion.whole_bytes
 
     # -- transmitting frames -------------------------------------------------------------------------------------------
@@ -483,6 +494,7 @@ class Link(FrameOutbox):
         # Mark the connection as used even for an acknowledgement. Otherwise, a node that only receives would close the
         # connection as idle.
         self.connection.last_used = self._clock()
+        # ``encode_frame`` replaces ``self.controls`` by a shorter list. Keep the old list in case the send fails.
         controls = self.controls
         is_sent = self.connection.send((self.encode_frame(first, [], flags),))
         while is_sent and self.controls:
@@ -707,6 +719,7 @@ class Link(FrameOutbox):
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._begin_peer_session()
         if was_given_up:
+            # The peer has dropped the answers that it owed. Tell the components that may be waiting for them.
             self.times_forgotten += 1
             self._dispatcher.peer_forgot(self, self.sending.acked)
             self._table.report_renewed(self.node_id)

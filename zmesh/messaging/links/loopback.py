@@ -103,8 +103,10 @@ class LocalOutbox(Outbox):
         self._dispatched = self.next_record
         self._runtime.statistics.messages_sent += self._dispatched - number
         for record_group, first in _urgent_first(record_groups, number):
+            # Each message is charged the average size of its group's messages.
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
+            # ``held`` is the number of messages that are still queued or being handled when ``deliver`` returns.
             # Delivering may release the credit of other messages, so count only afterwards.
             held = self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account)
             if held:
@@ -252,6 +254,7 @@ class LocalOutbox(Outbox):
         return account is None or account.size < LIGHT_LOAD_BYTES
 
     def _handle_timeout(self, now: float) -> float:
+        """While senders wait, poll for agents that have become lightly loaded. Returns when to call this again."""
         self._wake_senders_to_light_agents()
         return now if self._waiting_for else inf
 

@@ -20,7 +20,7 @@ class StreamCredit(Struct, frozen=True):
 
 
 class StreamSink:
-    """The consumer's end. It grants credit so that at most one window of items, plus one item, waits to be taken.
+    """The consumer's end. It grants credit so that the waiting items exceed the window by at most one item.
 
     An *attempt* is one STREAM request. When its session is lost, ``begin`` starts the next attempt, and keeps the items
     received so far.
@@ -50,8 +50,9 @@ class StreamSink:
     def begin(self) -> StreamCredit:
         """Begin a new attempt at ``offset``. Returns its credit."""
         self._received_items = self._received_bytes = 0
+        # Clear the old attempt's credit first, because ``_allowed_credit`` never goes below it.
         self._granted = StreamCredit(0, 0)
-        self._granted = self._possible()
+        self._granted = self._allowed_credit()
         return self._granted
 
     def receive(self, size: int) -> None:
@@ -71,7 +72,7 @@ class StreamSink:
         self.taken_items += 1
         self._held_items -= 1
         self._held_bytes -= size
-        possible = self._possible()
+        possible = self._allowed_credit()
         more_items = possible.items - self._granted.items
         more_bytes = possible.size - self._granted.size
         if 2 * more_items < self._window_items and 2 * more_bytes < self._window_bytes:
@@ -79,7 +80,7 @@ class StreamSink:
         self._granted = possible
         return possible
 
-    def _possible(self) -> StreamCredit:
+    def _allowed_credit(self) -> StreamCredit:
         """The credit that the window allows; never less than was granted before."""
         return StreamCredit(
             max(self._granted.items, self._received_items + self._window_items - self._held_items),

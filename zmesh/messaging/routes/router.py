@@ -137,6 +137,7 @@ class Router:
         self._sending: dict[Destination, None] = {}  # These destinations have unacknowledged messages.
         self._open_breakers: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
         self.slow_peers = SlowPeerDetector(runtime, links)
+        # The timers sleep while the node is idle. Each choice wakes them, so that a late node is noticed.
         self._timers = runtime.timers
         runtime.timers.add(self._check_slow_peers)
 
@@ -174,6 +175,7 @@ class Router:
             self._timers.wake(TimerGroup.MESSAGES)
         if choice in LOAD_AWARE:
             self._refresh_loads(choice)
+        # The usual case skips ``_routing_key``, which validates the key and the strategy.
         needs_no_key = capability.key == "" and capability.choice in UNKEYED
         key = "" if needs_no_key else _routing_key(capability, from_agent)
         return pool.chooser.choose(candidates, choice, key)
@@ -262,7 +264,7 @@ class Router:
         return len(self._pools[queue].candidates or ()) > 1
 
     def _allowed(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
-        """Those of a capability's agents whose nodes may offer it. Raises ``UnknownAgent``."""
+        """Keep each (agent id, node, weight) whose node may offer the capability. Raises ``UnknownAgent``."""
         offered = [
             (agent_id, node_id, weight)
             for agent_id, node_id, weight in found
@@ -286,9 +288,9 @@ class Router:
         try:
             while True:
                 other = self.choose(capability, from_agent, full)
-                open_outbox = self.outbox_to(other)
-                if has_room(open_outbox, other.agent_id):
-                    return other, open_outbox
+                other_outbox = self.outbox_to(other)
+                if has_room(other_outbox, other.agent_id):
+                    return other, other_outbox
                 full.append(other)
         except UnknownAgent:
             # All agents are full, so the caller waits for the first choice.
@@ -383,6 +385,7 @@ class Router:
         now = self.clock()
         if has_failed is False:
             destination.loaded_at = now
+            # A reply carries the agent's load, which the link has stored.
             destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
         jitter = self._rng.random() if has_failed else 0.0
         has_changed_state = breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter)

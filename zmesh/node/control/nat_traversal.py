@@ -3,6 +3,9 @@
 A node behind a NAT or a firewall can dial others, but they cannot dial it. Such a node keeps a connection, the
 *tunnel*, open to a reachable member, its *relay*. It lists that relay in its record (``via``), and peers connect there.
 
+A node has consecutive ports. The first is for handshakes, and the second is the control port, to which a *route* leads.
+A relay's ``offset`` is the distance from its first port to the one for relayed connections.
+
 This runs on the control thread. See docs/design/21-relays.md, and ``dial_back.py`` for the peers' side.
 """
 
@@ -57,6 +60,7 @@ SPREAD_S: Final = 0.02
 # For this long after its machine has changed networks, a node behind a NAT chooses a relay without first testing
 # whether it needs one.
 AFTER_MOVE_S: Final = 30.0
+# This node waits for at most this many peers to connect back after a handshake.
 MAX_WATCHED: Final = 64
 # At most this many ``PathReport`` messages are in flight. Extra ones are dropped, which is safe because nodes repeat
 # their reports.
@@ -133,8 +137,12 @@ class NatTraversal:
         self._incidents = context.incidents
         self._random = context.random
         self._clock = context.clock
+        # An overloaded node could mistake its own delays for a firewall. While this thread runs late, ``defers(step)``
+        # therefore mostly says to skip a step: "ask" (request a dial-back) or "relay" (take a relay).
         self._lateness = context.lateness
+        # The selector ``is_active`` while this node has a relay, or knows of a peer that cannot dial it.
         self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
+        # Each question has its own numbered connection, a *dial*. It fails if its host is unreachable or unresolvable.
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self.questions: list[_Question] = []
@@ -209,7 +217,7 @@ class NatTraversal:
         """For each relay that another member uses, decide whether this node should use or test that relay."""
         view = self._membership.view
         own = self._membership.record
-        is_used = self._membership.uses(record.node_id)
+        talks_to_member = self._membership.uses(record.node_id)
         for via in record.via:
             relay = view.members.get(via.relay)
             if relay is None:
@@ -223,7 +231,7 @@ class NatTraversal:
                 # Another node of this machine needs the relay, so this node, on the same network, needs it too.
                 self._shared_offsets[via.relay] = via.offset
                 self._perform(self._selector.follow(self._clock(), relay.contact))
-            elif not view.is_small_mesh and via.relay not in self.known_relays and is_used:
+            elif not view.is_small_mesh and via.relay not in self.known_relays and talks_to_member:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
                 self.known_relays.add(via.relay)
@@ -329,6 +337,7 @@ class NatTraversal:
         if is_preferred_relay:
             self._preferred_relay = ""
             self._perform(self._selector.follow(now, contact))
+        # ``reconcile`` repeats the test for this entry, or removes the entry if the peer is a member.
         if node_id in self._silent_strangers or len(self._silent_strangers) < MAX_WATCHED:
             self._silent_strangers[node_id] = since_ms, contact
         self._perform(self._selector.suspect_unreachable(now, contact))
@@ -353,6 +362,7 @@ class NatTraversal:
             elif self._links.connected_route(node_id) is not None or self._selector.is_active:
                 self._suspect_unreachable(now, contact)
         if self._selector.is_active:
+            # A node that is alone passes no members, so that the selector does not drop its relays as unused.
             self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
 
         # End the incidents about peers that have connected by now, or are gone.
@@ -376,6 +386,7 @@ class NatTraversal:
         return silent_ms < 2 * interval_ms + 1000
 
     def _candidates(self) -> Iterator[Contact]:
+        """Yield the members on other machines that offer to be a relay."""
         own_machine = self._membership.record.machine
         return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
 
@@ -453,6 +464,8 @@ class NatTraversal:
                 case AnnounceRelays(via):
                     self._announce(via)
                     if via:
+                        # Let the relay submit the changed record, in case this node cannot reach the members that
+                        # decide on membership changes.
                         self._membership.propose_through(via[-1].relay)
                     # Peers that are not members get no membership updates, so tell them about the relays directly.
                     for _, stranger in list(self._silent_strangers.values()):
@@ -463,6 +476,7 @@ class NatTraversal:
     def _reconnect(self, effect: Reconnect) -> None:
         if effect.restarts_handshakes:
             self._handshakes.reset()
+        # Replace all connections. ``is_hidden`` means that this node depends on relays.
         self._membership.reconnect(is_hidden=self._selector.is_active)
 
     # -- the incident --------------------------------------------------------------------------------------------------

@@ -6,6 +6,8 @@ decisions). A directory from an earlier version has no inventory file, and is li
 
 A *forgotten* machine is removed from the inventory, and its name is *released* for other machines to use. A *revoked*
 machine stays listed. An entry's ``holder`` is the hash of the machine's public keys.
+
+An invitation's ``label`` is its public id. A machine with a CA may have further names beside its *main name*.
 """
 
 from __future__ import annotations
@@ -160,6 +162,7 @@ class Inventory:
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")
         self._has_ledger = (directory / "authority").is_dir()
+        # The machine that founded the mesh is the root CA. All other CAs have a delegation.
         self._has_root_key = is_founding
 
     @cached_property
@@ -184,7 +187,8 @@ class Inventory:
     def _is_released(self, entry: MachineEntry) -> bool:
         """Whether a ruling has forgotten this machine.
 
-        A revoked machine stays listed, because its entry keeps the invitations that it has used withdrawn.
+        A revoked machine stays listed, because its entry says which invitations it has used. Those count as withdrawn,
+        and could become valid again without the entry.
         """
         is_released = self.rulings.release_of(entry.name, entry.holder, entry.issued_ms) is not None
         return is_released and not is_revoked(entry, self.rulings)
@@ -192,8 +196,8 @@ class Inventory:
     def _all_records(self, now_ms: int) -> InventoryRecords:
         """Merge the inventory file, the ledger and the known certificates. Forgotten machines are included."""
         main_name = next(iter(self.own), "")
-        # Read in the opposite order to ``prune``. Otherwise, a machine could appear only in the ledger, and would look
-        # permanent.
+        # ``prune`` may run meanwhile, and deletes from the ledger before the file. Read in the opposite order.
+        # Otherwise, an ephemeral machine could be found only in the ledger, where it looks permanent.
         stored = self._file.read()
         issued = self._ledger.read().entries()
         invitations = tuple(replace(invitation, by=main_name) for invitation in issued.invitations)
@@ -229,6 +233,7 @@ class Inventory:
             if is_ephemeral(entry.certificate) and entry.name not in present and entry.name not in self.own
             if not is_revoked(entry, self.rulings)
         ]
+        # A machine that was never in contact may still be starting, so it does not count as departed.
         departed = sorted((entry for entry in absent if entry.contact_ms), key=lambda entry: entry.contact_ms)
         released = [entry for entry in entries if self._is_released(entry)]
         surplus = departed[:-MAX_DEPARTED]
@@ -246,6 +251,8 @@ class Inventory:
         for member in certificates.items():
             with suppress(CertificateRefused):
                 name, chain = machine_certificate(member)
+                # ``prove`` verifies the chain against ``mesh``: the mesh's id and root key. The machine's own
+                # certificate is the ``leaf``, and its keys come first in ``public_keys``.
                 leaf, _, keys = prove(chain, *self.rulings.mesh)
                 if leaf.name == name:
                     yield MachineEntry(name, keys.public_keys[0].holder, leaf.not_before_ms, leaf.not_after_ms, chain)
@@ -310,6 +317,7 @@ class Inventory:
 
     def _describe_machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
         """Build the public description of a machine from its entry, its certificate and the rulings about it."""
+        # A ruling names a key by its hash or its fingerprint. Without a certificate, the hash stands in for both.
         names = KeyNames(entry.holder, entry.holder)
         roles = changes.given.get(entry.holder)
         fingerprint = ""
@@ -322,6 +330,7 @@ class Inventory:
             fingerprint = verified.fingerprint
             issuer = verified.issuer
             roles = tuple(role for role in changes.roles_of(entry.holder, verified.roles) if role != AUTHORITY_ROLE)
+            # A ruling against any certificate of the chain, such as that of its CA, excludes the machine.
             is_revoked = self.rulings.objection(keys) is not None
         ruling = self.rulings.ruling_on(names)
         standing = ruling.standing if ruling is not None else Standing.MEMBER
@@ -347,20 +356,22 @@ class Inventory:
         holders = {entry.holder for entry in records.machines}
         fingerprints = {machine.fingerprint for machine in machines}
         for ruling in self.rulings.in_force():
+            # The subject is a fingerprint or a ``holder`` hash, which differ in length.
             if len(ruling.subject) == FINGERPRINT_BYTES:
-                key = show_fingerprint(ruling.subject)
-                is_listed = key in fingerprints
+                fingerprint = show_fingerprint(ruling.subject)
+                is_listed = fingerprint in fingerprints
             else:
-                key = ""
+                fingerprint = ""
                 is_listed = ruling.subject in holders
             if ruling.standing is Standing.REVOKED and not is_listed:
-                yield Machine(name=ruling.name, fingerprint=key, is_revoked=True)
+                yield Machine(name=ruling.name, fingerprint=fingerprint, is_revoked=True)
 
     def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
         """Build the public description of an invitation. ``users`` are the machines that have joined with it."""
         is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(user, self.rulings) for user in users)
         is_withdrawn = is_withdrawn or entry.by in self._former_cas
-        # An earlier version did not store the number of machines, so any use may have gone unrecorded.
+        # ``entry.machines`` is how many machines the invitation was created for. An earlier version left it at 0, and
+        # then any use may have gone unrecorded.
         has_unknown_users = entry.is_used
         if entry.machines:
             has_unknown_users = len(users) < entry.machines - entry.left

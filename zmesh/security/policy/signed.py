@@ -21,6 +21,7 @@ from zmesh.security.protocol.rulings import KeyNames
 
 # This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh policy 1\0"
+# The extra bytes are for the order's other fields, the signature and the certificate.
 MAX_BYTES: Final = MAX_POLICY_BYTES + 8192
 MAX_NUMBER: Final = (1 << 63) - 1
 
@@ -48,12 +49,12 @@ class SignedPolicy(Struct, frozen=True):
 
     order: PolicyOrder
     signer: KeyNames | None  # the node that signed it; None for the root CA key
-    data: bytes
+    data: bytes  # the encoded order with its signature, as it is sent and stored
     # The certificate proves the signer's delegation. It is empty for the root CA.
     certificate: bytes
 
     def rank(self) -> tuple[int, bytes]:
-        """Return the sort key of orders. The bytes break a tie, as between orders from two sides of a partition."""
+        """Return the policy's sort key. If two sides of a partition have used one number, the bytes break the tie."""
         return self.order.number, self.data
 
     def digest_term(self) -> int:
@@ -65,7 +66,7 @@ class _SignedBody(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     body: bytes
     signature: bytes
     certificate: bytes  # the signer's certificate; empty for the root CA key
-    # This fourth field distinguishes a policy from a ruling, which has three.
+    # This fourth field distinguishes a policy from a ruling, which has three. Its value is always 1.
     kind: int = 1
 
 
@@ -86,7 +87,7 @@ def read_signed_policy(
 ) -> SignedPolicy:
     """Decode an order, and check that an authority of this mesh has signed it. Raises ``ProtocolViolation``.
 
-    ``signer_of`` checks the signer's certificate, and returns the key that must have signed.
+    ``signer_of`` checks the signer's certificate. It returns the key that must have signed, and the ``signer``.
     """
     if len(data) > MAX_BYTES:
         raise ProtocolViolation(

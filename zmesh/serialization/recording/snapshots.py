@@ -6,6 +6,9 @@ another value than its first run did. A snapshot stores ``(1, 2)`` as the *form*
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
 name of its form. docs/spec/15-jobs.md lists the forms.
 
+Annotations arrive here as graphs of ``Type`` nodes (``graph.py``), in which a ``Record`` is a class with fields. A
+*model* is a pydantic model.
+
 Restoring a snapshot never imports a class. It can build the standard types in this module, enums and named tuples that
 are already loaded, and the *declared* classes (those that the annotation names) with their subclasses. What happens to
 an instance of any other class with fields depends on the mode:
@@ -53,9 +56,10 @@ _TEXTS: Final[dict[str, Any]] = {
         *(ipaddress.IPv6Address, ipaddress.IPv6Network, ipaddress.IPv6Interface),
     )
 }
-# This prefix marks the names of base classes in an instance's ``notes``. They share that list with field names, so that
-# version 0.5.0 can still read the form.
+# This prefix marks the names of base classes in an instance's ``notes`` (see ``_instance_form``). They share that list
+# with field names, so that version 0.5.0 can still read the form.
 _BASE: Final = "$zmesh_base "
+# A ``defaultdict`` is restored only with one of these factories.
 _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}
 
 
@@ -91,6 +95,7 @@ class Snapshots:
     def write(self, value: object) -> bytes:
         """Encode a value. Equal values of the same classes have the same snapshot."""
         try:
+            # This MessagePack encoder would drop UTC offsets, but a form has its datetimes as strings.
             encoded_form = wire.write_in_utc(self._form(value))
             return wire.write_in_utc(msgspec.msgpack.Ext(wire.SNAPSHOT, encoded_form))
         except RecursionError:

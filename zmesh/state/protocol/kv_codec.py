@@ -4,6 +4,8 @@ The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-st
 
 The *group* is the set of Raft members that replicate the store. A *ticket* is a request's number, which its answer
 repeats. A member's *history* says how far its disk has come (``raft/rollback_detection.py``).
+
+In names, "strong" stands for the Raft store. A ``LateDecoder`` is a MessagePack decoder that is built on first use.
 """
 
 from __future__ import annotations
@@ -116,6 +118,7 @@ def encode_command(command: Command) -> bytes:
     """Encode a command. Raises ``MessageTooLarge`` or ``UsageError`` if it exceeds a limit."""
     try:
         data = _encode(command)
+        # msgspec checks limits only when it decodes. If that fails, ``_check_limits`` gives a clearer error.
         decode_command(data)
     except (ProtocolViolation, UnicodeEncodeError) as error:
         _check_limits(command)
@@ -212,7 +215,8 @@ _Parts = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_COMMANDS)]
 _Leases = Annotated[list[Number], Meta(max_length=MAX_COMMANDS)]
 
 
-# The field ``flow`` of a request has one of the next two values, or 0. Earlier versions send none, and ignore it.
+# A request's ``flow`` lets the leader answer with a placeholder instead of the result. It has one of the next two
+# values, or 0. Earlier versions do not send the field, and ignore it.
 MAY_DEFER: Final = 1  # A large result may be replaced by ``DEFERRED`` and its size in decimal digits.
 ASKS_PROGRESS: Final = 2  # The result may be replaced by ``TRANSFERRING``.
 DEFERRED: Final = b"\xc1"  # No MessagePack value begins with this byte.
@@ -248,8 +252,8 @@ class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The sender is not the leader, or no longer: ask ``leader``, or another voter if that is "".
 
     The commands may or may not have taken effect. If most of the ``voters`` are gone, there is no leader. A sender
-    outside the group does not know the voters. A node that asks to create the store gets the founder's name, if the
-    founder is gone.
+    outside the group does not know the voters. A node that asks to create the store gets the name of the node that
+    should create it, if that node is gone.
     """
 
     ticket: Number
@@ -408,7 +412,7 @@ def decode_strong(data: bytes) -> StrongMessage:
 
 
 class MemberMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A message between two members, of which at least one runs on a node with another name."""
+    """A message between two members, with their names, for when one is hosted by a node of another name."""
 
     sender: NodeName
     receiver: NodeName
@@ -444,7 +448,7 @@ def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
 
 
 def encode_lease_ages(ages: list[tuple[int, int]]) -> bytes:
-    """The value of ``KeyExpiry``'s key: pairs of a lease and its age in seconds."""
+    """Encode (lease, age in seconds) pairs. The leader stores them, so that its successor expires leases on time."""
     return msgspec.msgpack.encode(ages)
 
 
@@ -452,5 +456,5 @@ def decode_lease_ages(data: bytes) -> list[tuple[int, int]]:
     """Undo ``encode_lease_ages``. An invalid value counts as no pairs, which only makes leases last longer."""
     try:
         return msgspec.msgpack.decode(data, type=list[tuple[int, int]])
-    except (msgspec.DecodeError, TypeError):  # A large value is only a reference to the disk.
+    except (msgspec.DecodeError, TypeError):  # For a large value, the store passes a disk reference instead of bytes.
         return []

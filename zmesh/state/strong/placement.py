@@ -3,6 +3,9 @@
 A replica is a set of files, and is called ``member`` in the code. It is named after its *owner*, the node whose
 directory contains the files. Any node that shares the owner's home directory can run the replica. The node that runs
 the replica is the *host*. Each host lists its replicas in its membership record.
+
+For example, the node "desk" creates the replica "desk". If that node stops, another node of its machine can host the
+replica, which keeps its name. A name can thus stand for both a node and the replica that it owns.
 """
 
 from __future__ import annotations
@@ -31,13 +34,15 @@ class ReplicaPlacement:
         # ``up`` has the records of all live nodes, and ``nodes`` only those that are not clients.
         self.up: dict[str, NodeRecord] = {}
         self.nodes: dict[str, NodeRecord] = {}
-        # These nodes announce a replica, the voters or a Raft group.
+        # These nodes' records mention the store: a replica, the voters, or a Raft group's id (``strong_group``).
         self.involved: dict[str, NodeRecord] = {}
+        # The access policy decides whose claims about replicas are believed.
         self._access = access
         # These nodes run a zmesh release that cannot move replicas. Their records have None as ``replicas``.
         self._earlier_versions: set[str] = set()
         # Each node is listed here twice: under its machine's name, and under its machine's id.
         self._by_machine: dict[str, dict[str, NodeRecord]] = {}
+        # This call creates the attributes ``recovered``, ``hosts`` and ``_members``.
         self.find_hosts()
         for record in records:
             self.update(record.node_id, record)
@@ -81,7 +86,7 @@ class ReplicaPlacement:
             for member in _replicas_of(record):
                 if _may_list(record, member, access):
                     self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
-        listed = map(self._record_as, self.hosts)
+        listed = map(self._replica_record, self.hosts)
         self._members = [
             record for record in listed if record.strong is StrongPart.MEMBER and not self._is_superseded(record)
         ]
@@ -105,12 +110,14 @@ class ReplicaPlacement:
         return self.hosts.get(member) or (member,)
 
     def host_of(self, member: str) -> str:
+        """Return one node of ``hosts_of``. There are several only while the replica moves."""
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
         """Return the Raft replicas that a node runs. A replica that runs nowhere is attributed to its owner node."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
-        return listed if node_id in self.hosts else [*listed, node_id]
+        is_own_replica_running = node_id in self.hosts
+        return listed if is_own_replica_running else [*listed, node_id]
 
     def supports_hosting(self, node_id: str) -> bool:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
@@ -131,7 +138,8 @@ class ReplicaPlacement:
         group_id = record.strong_group
         return any(not group_id or supersedes(reporter.strong_group, group_id) for reporter in self.recovered)
 
-    def _record_as(self, member: str) -> NodeRecord:
+    def _replica_record(self, member: str) -> NodeRecord:
+        """Return the record of a replica's host, with the replica's name as its ``node_id``."""
         record = self.nodes[self.host_of(member)]
         return record if record.node_id == member else replace(record, node_id=member)
 
@@ -144,6 +152,7 @@ class ReplicaPlacement:
 
         A replica does not move between nodes with equal keys.
         """
+        # Each boolean below is a drawback, because False sorts first.
         is_dedicated = is_store_node(record.node_id)
         return (
             # If any node runs an older zmesh release, prefer the node that created the replica. Older releases cannot
@@ -160,7 +169,7 @@ class ReplicaPlacement:
     def possible_members(self) -> list[NodeRecord]:
         """Return a membership record for each running replica, and each node that could start its own replica."""
         return [
-            *map(self._record_as, self.hosts),
+            *map(self._replica_record, self.hosts),
             *(record for name, record in self.nodes.items() if name not in self.hosts),
         ]
 
@@ -174,11 +183,16 @@ class ReplicaPlacement:
         - nodes that an operator has added to the group
         - nodes whose zmesh release is too old to use one replica per machine
 
-        ``may_hold`` returns whether the policy lets a node hold a replica.
+        ``voters`` and ``members`` name the group's current replicas. ``voter_plan`` has the operator's additions and
+        removals. ``may_hold`` returns whether the policy lets a node hold a replica.
         """
 
         def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
-            """Return a sort key that is lowest for the best candidate of a machine."""
+            """Return a sort key that is lowest for the best candidate of a machine.
+
+            In order of importance, that candidate is allowed by the policy, was not removed by the operator, is
+            running, already votes, is already in the group, and has a live owner.
+            """
             name = record.node_id
             return (
                 not may_hold(self.host_of(name)),
@@ -207,7 +221,7 @@ class ReplicaPlacement:
         for records in machines.values():
             if not any(voter_plan.is_added(record.node_id) for record in records):
                 best = min(records, key=order)
-                chosen.append(_with_count_of(best, records))
+                chosen.append(_with_highest_voter_count(best, records))
         return chosen
 
 
@@ -252,6 +266,7 @@ def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:
 
 
 def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
+    """Return the replicas that a node claims to run. An older release has no list, and can run only its own."""
     if record.replicas is not None:
         return record.replicas
     return (record.node_id,) if record.strong is StrongPart.MEMBER else ()
@@ -269,8 +284,8 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 
-def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
-    """Return ``record`` with its ``voter_count`` raised to the highest value among the nodes in ``machine``."""
+def _with_highest_voter_count(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
+    """Return ``record`` with the highest ``voter_count`` (the wanted number of voters) of its machine's nodes."""
     count = max(node.voter_count for node in machine)
     return record if count == record.voter_count else replace(record, voter_count=count)
 

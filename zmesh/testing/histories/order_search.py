@@ -52,7 +52,7 @@ class _Order(NamedTuple):
 
 
 class _SearchState(NamedTuple):
-    """A partial order of operations, and the state of the model after it."""
+    """The beginning of an order, and the state of the model after it."""
 
     # The operations of all returns before this index have taken effect.
     position: int
@@ -135,10 +135,10 @@ class OrderSearch:
             order = order.before
         return operations[::-1]
 
-    # -- extending a partial order -------------------------------------------------------------------------------------
+    # -- extending an order --------------------------------------------------------------------------------------------
 
     def _visit(self, current: _SearchState) -> bool:
-        """Queue a partial order, unless an equivalent one was seen. Returns whether the order is complete."""
+        """Queue a search state, unless an equivalent one was seen. Returns whether the order is complete."""
         current = self._apply_reads(current)
         position, applied_bits, optional_bits, state, _, order = current
         if position >= self.furthest_position:
@@ -282,7 +282,7 @@ class OrderSearch:
             if model.effect(operation) is Effect.OVERWRITE
         ]
         results = dict.fromkeys(operation.result for operation in required)
-        # Each operation can be used only once, so save those whose value some other operation has read.
+        # Each operation can be used only once, so those whose value a read will need are tried last.
         unread = [(number, state) for number, state in overwrites if state not in results]
         read = [(number, state) for number, state in overwrites if state in results]
         return unread + read
@@ -291,6 +291,6 @@ class OrderSearch:
         """For each optional operation, the last one before it that does the same."""
         latest: dict[Any, int] = {}
         for number, operation in enumerate(self._optional):
-            duplicate = operation.client, operation.call, operation.result
-            yield latest.get(duplicate)
-            latest[duplicate] = number
+            identity = operation.client, operation.call, operation.result
+            yield latest.get(identity)
+            latest[identity] = number

@@ -56,6 +56,8 @@ class HeldLimits:
             writes.append(Put(hold, self._worker.encode(), lease))
         # The gate is written last, so that a dispatcher that sees the new gate has also seen the claim.
         if offer.gate_below:
+            # Concurrency keys are hashes, and those with the same first digits share a gate. Each write increments the
+            # gate's version, and the claim fails once that has reached ``gate_below``.
             gate = keys.gate + offer.concurrency_key[:GATE_DIGITS]
             conditions.append(Compare(gate, CompareTarget.VERSION, Relation.LESS, offer.gate_below))
             writes.append(Put(gate, b""))
@@ -95,4 +97,5 @@ class HeldLimits:
                     raise outcome
 
     def _put_permit(self, key: str, worker: str) -> Put:
+        """Return the write that gives a permit to ``worker``, or frees the permit if ``worker`` is empty."""
         return Put(key, msgspec.msgpack.encode(RatePermit(worker, self._store.runtime.wall_ms())))

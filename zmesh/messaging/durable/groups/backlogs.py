@@ -3,7 +3,8 @@
 This module uses these terms:
 
 - A queue's *address* is a made-up agent id, under which the queue's backlog is stored in the outbox.
-- A *row* of the outbox holds a run of consecutive events. A *sequence* is all rows for one agent id at one priority.
+- A *row* of the outbox (``StoredSpan``) holds consecutive events. Its ``group`` is their topic, and ``len(senders)``
+  is their number. A *sequence* is all rows for one agent id at one priority.
 - A member's *prefetch* is how many unfinished events it may have. Below that number, the member *has room*.
 - An *heir* of a backlog is a group whose members may take its events: the original group, or one that has taken its
   place after a deploy changed the topic pattern.
@@ -39,7 +40,7 @@ from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
 from zmesh.messaging.protocol.control import GroupState
 from zmesh.messaging.protocol.durable.effects import OutboxKey
 
-# A step normally reads this many rows, so that it never holds up the event loop.
+# A *step*, one call of ``choose``, normally reads this many rows, so that it never holds up the event loop.
 PAGE_ROWS: Final = 128
 # No step assigns more rows than this. Only a leaving node, which has little time, reads so many at once.
 MAX_STEP_ROWS: Final = 4096
@@ -108,12 +109,15 @@ class QueueBacklogs:
     """
 
     def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
+        # ``spans`` counts the bytes in the outbox, and its ``table`` reads and deletes the rows on disk.
         self._spans = spans
         self._table = spans.table
+        # The shipper sends the outbox's rows. It must be told of those that are dropped or damaged.
         self._shipper = shipper
         # The workload counts the unfinished events of each member, and of each queue's address. Its set ``awaited``
         # has the members whose next free room is promised to older events.
         self._workload = shipper.backlog
+        # The locator knows each queue's heirs and members, and what the policy lets them receive.
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
         # These backlogs have work to do, because they have heirs, or their group has ended.
@@ -152,7 +156,8 @@ class QueueBacklogs:
             heirs = self._locator.heirs(backlog.queue)
             ending = self._locator.ending_of(backlog.queue)
 
-            # Search from the start again if an event that was skipped may now have a taker.
+            # Search from the start again if an event that was skipped may now have a taker. An heir without its members
+            # describes only which events that group takes.
             topics = [heir.without_members() for heir in heirs]
             has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
             has_new_ending = ending is not backlog.ending
@@ -199,13 +204,13 @@ class QueueBacklogs:
 
         Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
         """
-        free = [agent_id for agent_id in heir.members if agent_id not in self._workload.awaited]
-        if backlog.is_searched(heir.pattern) or not free:
+        unclaimed = [agent_id for agent_id in heir.members if agent_id not in self._workload.awaited]
+        if backlog.is_searched(heir.pattern) or not unclaimed:
             return []
         # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
         # below.
-        self._workload.awaited.update(free)
-        if all(self._workload.room(agent_id) <= 0 for agent_id in free):
+        self._workload.awaited.update(unclaimed)
+        if all(self._workload.room(agent_id) <= 0 for agent_id in unclaimed):
             return []
 
         cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
@@ -223,7 +228,7 @@ class QueueBacklogs:
                 backlog.has_skipped_forbidden = True
                 ahead.popleft()
                 continue
-            member = self._workload.least_busy(agent_id for agent_id in members if agent_id in free)
+            member = self._workload.least_busy(agent_id for agent_id in members if agent_id in unclaimed)
             if member is None:
                 # No member has room. The row stays at the cursor for the next call.
                 break
@@ -236,6 +241,7 @@ class QueueBacklogs:
     async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
         """Return the cursor's next rows. If it has none, read a page, and drop its obsolete provisional copies."""
         if not cursor.ahead:
+            # Rows may be added during the read. An empty page must not move the cursor past those.
             last = backlog.last
             limit = MAX_STEP_ROWS if self._workload.is_draining else PAGE_ROWS
             page = await self.heads(backlog, cursor.after, limit)
@@ -275,7 +281,7 @@ class QueueBacklogs:
     # -- searching and removing rows -----------------------------------------------------------------------------------
 
     async def drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
-        """Delete rows that no group needs any more."""
+        """Delete rows that no group needs any more. ``ending`` says whether their group was deleted or replaced."""
         if rows:
             await wait_for_callback(partial(self._table.delete, rows))
         for stored in rows:
@@ -324,6 +330,7 @@ class QueueBacklogs:
         oldest = await self.heads(backlog, after=0, limit=MAX_NAMED)
         if oldest:
             backlog.oldest = oldest
+        # The empty result is conclusive only if no row was added during the read.
         elif backlog.count and backlog.last == last:
             self._spans.held_bytes -= backlog.payload_bytes
             self._workload.unreserve(backlog.address, backlog.count)

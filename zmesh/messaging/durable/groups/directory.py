@@ -4,6 +4,10 @@ The *directory* lists the mesh's durable queue groups, so that publishers also s
 running member. A node has a *quorum* if it sees enough of the mesh to know all groups (``quorum.py``). It is *cut off*
 if groups may exist that it cannot learn of, as in a network partition. A node's *listeners* are the nodes that have
 asked it for all changes of the directory.
+
+The directory's table has one *record* (``DurableGroup``) per group, under the ``Key`` (topic pattern, queue name). A
+*node's record* is something else: that node's entry in the member table, ``registry.table``. When a deploy changes a
+subscriber's pattern, a new group replaces the old one, which is called its *predecessor*.
 """
 
 from __future__ import annotations
@@ -113,6 +117,8 @@ class GroupDirectory:
         self._durable = durable
         self._peers = peers
         self._signer = signer
+        # The quorum remembers the mesh's machines across restarts. With ``is_doubted``, it does not save the keepers,
+        # because they may be those of a minority.
         self._quorum = GroupQuorum(plane.runtime, registry, home, absence_s)
         self._announce_copy = announce_copy
         self._has_disk = announce_copy is not None
@@ -198,7 +204,7 @@ class GroupDirectory:
     # -- keepers -------------------------------------------------------------------------------------------------------
 
     async def learn(self) -> None:
-        """Wait until this node follows the keepers. Returns at once if it already does."""
+        """Learn the mesh's groups by exchanging directories with the keepers, unless that has already happened."""
         if not self._has_finished_discovery:
             has_met_all = await self._peers.wait_until_complete()
             self._has_finished_discovery = True
@@ -232,12 +238,13 @@ class GroupDirectory:
 
         ``is_confirmed`` means that a keeper has just reported a quorum.
         """
-        table = self._registry.table
+        member_table = self._registry.table
+        # Revoking or forgetting an absent machine can restore the quorum, without a change of the member table.
         have_members_changed = self._quorum.refresh_members()
         if have_members_changed:
             self._keepers_version = OUTDATED
         has_waited_too_long = self._quorum.is_overdue and self._peers.is_complete()
-        is_up_to_date = self._keepers_version == table.version
+        is_up_to_date = self._keepers_version == member_table.version
         if is_up_to_date and has_waited_too_long:
             # The absent machines have not returned in time. Continue with those that are present.
             self._quorum.give_up()
@@ -245,8 +252,8 @@ class GroupDirectory:
             # Nothing has changed since the last call.
             return
 
-        self._keepers_version = table.version
-        self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
+        self._keepers_version = member_table.version
+        self._keepers = choose_keepers(filter(self._may_keep, member_table.records_up()))
         # Forget the followed nodes that are down or have restarted.
         self._followed = {
             name: keeper for name, keeper in self._followed.items() if self._is_up(name, keeper.incarnation)
@@ -268,7 +275,7 @@ class GroupDirectory:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether groups may exist that this node cannot learn of now."""
+        """Whether groups may exist that this node cannot learn of now. This first updates the quorum."""
         self._update_keepers()
         if self._quorum.is_lost or self._may_be_in_minority:
             return True
@@ -294,6 +301,7 @@ class GroupDirectory:
         uses_topics = access.enforced is None or any(
             access.enforced.allows_some(access.actor_of(record.node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
         )
+        # The directory exists since version 0.7.
         return record.is_revision_7 and not record.client and uses_topics
 
     def _is_up(self, node_id: str, incarnation: int = 0) -> bool:
@@ -307,10 +315,10 @@ class GroupDirectory:
         await self._await_while_up(node_id, asyncio.wait([asking]), ANSWER_S)
 
     async def _ask(self, node_id: str, *, follows: bool) -> None:
-        """Wait until a node has stored and passed on what it was sent, or its session has ended.
+        """Ask a node whether it has a quorum. With ``follows``, also ask for its directory and all later changes.
 
-        The answer says whether the node has a quorum. With ``follows``, the node also sends its directory, and all
-        later changes.
+        The node answers only after it has stored and passed on the changes that it was sent, so the answer also
+        confirms those. If the session ends first, this returns without an answer.
         """
         with suppress(NetworkError):
             report = await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
@@ -483,7 +491,11 @@ class GroupDirectory:
     # -- members on this node ------------------------------------------------------------------------------------------
 
     async def begin(self, agent_id: int, key: Key, function: str, former_pattern: str | None) -> bool:
-        """Record that an agent here serves a group. Returns False if the directory is full. Raises ``JournalError``."""
+        """Record that an agent here serves a group. Returns False if the directory is full. Raises ``JournalError``.
+
+        ``function`` is the subscriber's qualified name. ``former_pattern`` is the pattern of the subscriber that it
+        replaces, if that is known. Both help to recognize the group's predecessor.
+        """
         await self.load()
         await self.learn()
         now_ms = self._runtime.wall_ms()
@@ -498,11 +510,12 @@ class GroupDirectory:
             function=function,
             machine=machine_of(self._node_id),
             seen_ms=now_ms,
-            is_revision_8=True,
+            is_revision_8=True,  # This member runs version 0.8 or later.
         )
         is_new = key not in self.table.records or self.table.records[key].has_ended
         changes = self.table.begin(own, set(self._local_members.values()), former_pattern)
         self._local_members[agent_id] = key
+        # If the group needs no change, only confirm that it still has a member.
         await self._commit(changes or self.table.confirm(key, now_ms))
         if is_new and self.is_cut_off:
             self._runtime.tasks.spawn(self._report_until_registered(key))
@@ -558,6 +571,7 @@ class GroupDirectory:
             if group.state is GroupState.ROLLING or now - self._unserved_since[group.key] >= PRESUMED_S:
                 changes.append(changed(group, now_ms, state=GroupState.REPLACED))
         self._merge_and_share(changes)
+        # A served group's record must be confirmed every ``SEEN_MS``, so check twice as often.
         seen_s = SEEN_MS / 1000
         return now if unserved else now + seen_s / 2
 

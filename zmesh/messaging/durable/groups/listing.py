@@ -56,9 +56,11 @@ class GroupListing:
         nodes = [record.node_id for record in self._registry.records_up() if record.has_durable_groups]
         if not nodes:
             return []
+        # Bring this node's copy of the directory up to date.
         await self._directory.learn()
         backlogs: dict[Key, list[GroupBacklog]] = {}
         answers: Iterable[list[GroupBacklog]]
+        # If many nodes time out, ``query_each`` skips some others. The lambda gives their empty answers.
         answers = await query_each(partial(self._ask, timeout_s), nodes, timeout_s, lambda _node_id: [])
         for answer in answers:
             for part in answer:
@@ -80,6 +82,7 @@ class GroupListing:
         found: list[GroupBacklog] = []
 
         def add_part(report: GroupsReport) -> bool:
+            """Collect one message of the answer. Returns whether to stop reading."""
             found.extend(report.backlogs)
             return report.is_last or len(found) > MAX_BACKLOGS
 

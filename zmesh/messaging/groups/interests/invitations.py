@@ -40,7 +40,8 @@ class PublishedTopics(Protocol):
 
     def topic(self, group: str | None) -> PublishedTopic: ...
 
-    def subscribed(self, node_id: str, topic: bytes) -> bool: ...
+    def subscribed(self, node_id: str, topic: bytes) -> bool:
+        """Register a node's subscription. Returns False if the subscription is refused."""
 
 
 class _OpenInvitation(NamedTuple):
@@ -192,7 +193,7 @@ class Invitations:
         send = self._parts.unicast.send_control
         while len(starts) > MAX_CATCH_UP_ENTRIES:
             # These parts precede the actual reply, so they have neither a ticket nor a clock reading.
-            send(node_id, CatchUpReply(0, incarnation, 0, starts[:MAX_CATCH_UP_ENTRIES]))
+            send(node_id, CatchUpReply(0, incarnation, clock_us=0, starts=starts[:MAX_CATCH_UP_ENTRIES]))
             del starts[:MAX_CATCH_UP_ENTRIES]
         send(node_id, CatchUpReply(request.ticket, incarnation, int(self._runtime.clock() * 1e6), starts))
 
@@ -207,6 +208,7 @@ class Invitations:
         for group in self._groups(group_of(name) or ""):
             first, frames = self._parts.history.since(group, since)
             topic = self._topics.published.get(group)
+            # ``first`` is the number of the first message since that time, or None if there was none.
             if first is not None and topic is not None and not topic.machine.is_subscribed(node_id):
                 topic.machine.invite(self._runtime.clock(), node_id)
                 topic.rewind(node_id, since, first, frames)
@@ -224,7 +226,9 @@ class Invitations:
                 continue
             topic = self._topics.topic(group)
             if topic_kind == PATTERN:
+                # A wildcard names no topic, so add the node to this one, and tell the node that it exists.
                 topic.enlist(node_id)
+            # The subscription begins at message ``first``, but only those from ``oldest`` on are still available.
             first, oldest = topic.rewind(node_id, since, first, frames)
             starts.append(TopicStart(group, first, oldest, topic.machine.next_record))
         return starts

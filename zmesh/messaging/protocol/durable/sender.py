@@ -108,7 +108,7 @@ class OutboundSequence:
         return bool(waiting)
 
     def drop(self, slack: int) -> None:
-        """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
+        """Count a waiting span as expired, and remove such spans once they exceed ``slack`` and half the queue."""
         self.gone += 1
         if self.gone > slack and self.gone * 2 > len(self.waiting):
             self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
@@ -121,8 +121,10 @@ class ReceivingNode:
     __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
 
     def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
+        """``DurableSender.__init__`` explains ``last_assigned``."""
         self._last_assigned = last_assigned
         self.node_id = node_id
+        # These sequences have spans that the node has not acknowledged yet.
         self.out: dict[OutboundSequence, None] = {}
         self.out_bytes = 0
         # Each priority has a round-robin queue of the sequences that have messages to send.
@@ -534,6 +536,7 @@ class DurableSender:
         self._serial += 1
         self._expiring += 1
         heappush(self.expiries, (expires_at, self._serial, entry))
+        # Finished spans stay in the heap. Remove them once they outnumber the others by more than ``SPARE``.
         if len(self.expiries) > 2 * self._expiring + SPARE:
             self.expiries = [
                 (due_at, serial, queued) for due_at, serial, queued in self.expiries if queued.state is not GONE

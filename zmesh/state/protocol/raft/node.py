@@ -3,6 +3,15 @@
 The paper is Ongaro, Ousterhout, "In search of an understandable consensus algorithm (extended version)", 2014; the
 thesis is Ongaro, "Consensus: bridging theory and practice", 2014. The interface follows etcd-io/raft: each message
 returns effects, and the driver carries them out in order.
+
+All roles share a ``RaftState`` (``log.py``). These parts of it go beyond the paper:
+
+- ``disk`` tracks the asynchronous writes, each of which has a number, its *token*. The log is stored up to the index
+  ``disk.stable``, and ``disk.hard_state`` is the stored term and vote.
+- ``slowdown`` records how late messages and timers are, and stretches the election timeout under overload.
+- ``urgent_attempts`` is normally 0. When the leader's process ends, it becomes 1 and counts the attempts to elect
+  another. The election timeout then starts short, and backs off with that count.
+- ``configuration.electorate`` is all voters, including the outgoing ones during a change of members.
 """
 
 from __future__ import annotations
@@ -190,7 +199,8 @@ class Raft:
     def set_floor(self, now: float, floor: RaftLogEnd) -> list[RaftEffect]:
         """Vote only for logs that reach ``floor``, this node's own included.
 
-        A node that begins with an empty log may have acknowledged entries before, under the same name.
+        A node that begins with an empty log may have acknowledged entries before, under the same name. Without a
+        floor, its vote could elect a leader that lacks those entries.
         """
         self.state.floor = floor
         if isinstance(self._role, Follower) and self.state.configuration.electorate == (self.state.name,):
@@ -217,9 +227,9 @@ class Raft:
         state = self.state
         role = self._role
         settings = state.settings
-        waiting = state.commit - state.snapshot.index
+        new_entries = state.commit - state.snapshot.index
         is_large = is_large or state.log.size_bytes > settings.snapshot_bytes
-        is_due = waiting >= max(settings.snapshot_entries, min_entries) or (waiting > 0 and is_large)
+        is_due = new_entries >= max(settings.snapshot_entries, min_entries) or (new_entries > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
     def reclaimable_bytes(self, now: float, min_entries: int) -> int:
@@ -335,6 +345,7 @@ class Raft:
         if role is not self._reported_role or state.term != reported.term or role.leader != reported.leader:
             self._reported_role = role
             self._reported = RoleChanged(self.role, state.term, role.leader)
+            # A new role object may look the same from outside, as when a follower only restarts its timeout.
             if self._reported != reported:
                 state.effects.append(self._reported)
         return state.take_effects()
@@ -357,12 +368,14 @@ class Raft:
         state = self.state
         is_up_to_date = state.is_up_to_date(message.last_index, message.last_term)
         if message.term < state.term or (message.is_pre_vote and message.term == state.term):
-            state.send(sender, VoteAnswer(state.group_id, state.term, False, message.is_pre_vote))
+            state.send(
+                sender, VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=message.is_pre_vote)
+            )
         elif not message.is_transfer and self.hears_leader(now):
             return
         elif message.is_pre_vote:
             term = message.term if is_up_to_date else state.term
-            state.send(sender, VoteAnswer(state.group_id, term, is_up_to_date, True))
+            state.send(sender, VoteAnswer(state.group_id, term, is_up_to_date, is_pre_vote=True))
             if is_up_to_date:
                 self._yield_to_rival(now, sender)
         else:
@@ -398,7 +411,7 @@ class Raft:
                 # messages before this node can hear from it as the leader.
                 state.urgent_attempts += 2
             self.become_follower(now, term)
-        state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, False))
+        state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, is_pre_vote=False))
 
     def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
         state = self.state
@@ -498,7 +511,7 @@ class Follower:
         self.leader = leader
         self.deadline = 0.0
         self.state = state
-        # Answers repeat the leader's latest round.
+        # The leader numbers its rounds of messages. Answers repeat the latest number, which shows how recent they are.
         self._round = 0
         self._heard_at = NEVER
         self._timeout_s = 0.0

@@ -45,6 +45,7 @@ class JobSlot:
 
     @property
     def has_busy_threads(self) -> bool:
+        """Whether a thread needs the slot. After ``close``, even a waiting thread keeps the slot until it ends."""
         if self._is_closed:
             return self._threads > 0
         return self._threads > self._waiting_threads
@@ -68,6 +69,7 @@ class JobSlot:
         self._leave_if_idle()
 
     def count_waiting_thread(self, change: int) -> None:
+        """Record that a thread begins to wait (``change`` is 1), or continues to run (-1)."""
         self._waiting_threads += change
         self._leave_if_idle()
 
@@ -96,6 +98,7 @@ class JobSlot:
                 await self._slots.take()
                 self.has_slot = True
                 self._lifecycle.note_progress()
+                # The job may have stopped needing the slot during the wait.
                 self._leave_if_idle()
 
     @asynccontextmanager

@@ -52,6 +52,7 @@ class ClockWatcher:
 
     def __init__(self, runtime: NodeRuntime) -> None:
         self._runtime = runtime
+        # A *step* here is a change of the system clock. This many were seen so far.
         self._steps = runtime.clock_steps.count()
         self._callbacks: dict[Callable[[], None], None] = {}
 
@@ -66,6 +67,7 @@ class ClockWatcher:
             del self._callbacks[callback]
 
     def check(self) -> None:
+        """Call the callbacks if the clock has been set since the last check."""
         steps = self._runtime.clock_steps.count()
         if steps != self._steps:
             self._steps = steps
@@ -73,6 +75,7 @@ class ClockWatcher:
                 callback()
 
     async def run(self) -> None:
+        """Check the clock at each of the node's idle checks, usually once per second, until cancelled."""
         while True:
             await self._runtime.timers.sleep_intervals(1)
             if self._callbacks:
