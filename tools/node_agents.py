@@ -60,7 +60,7 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     is_actor: bool = False
     # The middleware applies only to typed functions and actors.
     middleware: tuple[Middleware, ...] = ()
-    # Only a subscriber in a worker has a handover.
+    # When a worker is reloaded, this moves a subscriber's events from the old process to the new one.
     handover: Handover | None = None
 
 
@@ -107,19 +107,20 @@ def load_application(specs: Sequence[str]) -> Application:
     An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
     the functions of all modules.
     """
+    # The decorator records each schedule globally. Start afresh, so that the warnings below concern only these imports.
     if decorators := _decorator_module():
         decorators.declared_schedules.clear()
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
-    hooks: list[object] = []
+    seen_hooks: list[object] = []
     for spec in specs:
         for definition in load_definitions(spec):
             if definition.is_actor and any(other.handler is definition.handler for other in definitions):
                 continue
             # An object's ``start`` and ``stop`` hooks must run only once, even if several specs name the object.
-            is_repeated = (definition.start, definition.stop) in hooks
-            hooks.append((definition.start, definition.stop))
+            is_repeated = (definition.start, definition.stop) in seen_hooks
+            seen_hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
         module_name, _, _ = _split_spec(spec)
         module = _import_module(module_name, spec)
@@ -136,8 +137,8 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     """Load ``MODULE`` or ``MODULE:OBJECT``. Raises ``ConfigurationError``, which says what to correct.
 
     A module provides its functions with ``@zmesh.function``. OBJECT is one of those, a function that takes a message,
-    or an object or class with decorated methods or a method ``handle(message)``. The manual lists its optional
-    attributes.
+    or an object or class with decorated methods or a method ``handle(message)``. Its optional attributes are listed in
+    docs/reference/workers.md.
     """
     module_name, colon, object_name = _split_spec(spec)
     if not module_name or (colon and not object_name):
@@ -146,8 +147,8 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     if not object_name:
         return _functions_of_module(module, spec)
     if not hasattr(module, object_name):
-        own = [name for name, value in vars(module).items() if callable(value) and _is_own(value, module)]
-        advice = nearest(object_name, own) if own else ""
+        own_names = [name for name, value in vars(module).items() if callable(value) and _is_own(value, module)]
+        advice = nearest(object_name, own_names) if own_names else ""
         raise ConfigurationError(f"--agent {spec}: the module has no {object_name!r}{advice}")
     target = getattr(module, object_name)
     if _is_actor(target):
@@ -272,14 +273,14 @@ def _decorator_module() -> Any:
 
 
 def _lifespans(module: ModuleType) -> list[Lifespan]:
-    """The lifespans that a module defines or imports, in that order."""
+    """The lifespans that a module defines or imports, in the order of their appearance."""
     return [value for value in vars(module).values() if _decorator_module() and _decorator_module().is_lifespan(value)]
 
 
 def _middleware(module: ModuleType) -> list[Middleware]:
-    """The middleware that a module defines or imports, in that order."""
-    declared = sys.modules.get("zmesh.functions.middleware")
-    return [value for value in vars(module).values() if declared and declared.is_middleware(value)]
+    """The middleware that a module defines or imports, in the order of appearance."""
+    library = sys.modules.get("zmesh.functions.middleware")
+    return [value for value in vars(module).values() if library and library.is_middleware(value)]
 
 
 def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
@@ -364,16 +365,16 @@ def _import_module(name: str, spec: str) -> ModuleType:
         missing = f"there is no module {error.name!r}"
         raise UserCodeFailed(f"--agent {spec}: {missing} in {directory} or among the installed packages") from error
     except (Exception, SystemExit) as error:
-        own = [
+        user_frames = [
             frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(str(directory))
         ]
-        where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
+        where = f" ({user_frames[-1].filename}, line {user_frames[-1].lineno})" if user_frames else ""
         raise UserCodeFailed(f"--agent {spec}: importing {name} raised {describe_error(error)}{where}") from error
 
     # Python returns another module if one with the same name is already imported, or comes first on the path.
-    meant = file or directory / f"{name}.py"
-    if meant.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != meant.resolve():
-        raise ConfigurationError(f"--agent {spec}: another module named {name!r} shadows {meant}: rename the file")
+    wanted = file or directory / f"{name}.py"
+    if wanted.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != wanted.resolve():
+        raise ConfigurationError(f"--agent {spec}: another module named {name!r} shadows {wanted}: rename the file")
     return module
 
 

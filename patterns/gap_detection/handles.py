@@ -1,4 +1,9 @@
-"""The public publishers and subscribers of gap detection, for blocking code and for asyncio."""
+"""The public publishers and subscribers of gap detection, for blocking code and for asyncio.
+
+Each class wraps a state machine, ``_machine``, which has the protocol and does no I/O. The inherited ``_drive`` creates
+``_driver``, which owns the sockets and timers. Its ``act`` calls a method of the machine and carries out the effects,
+and its ``next`` waits for the machine's next item for the user.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +90,7 @@ class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
             frames: Bytes or other buffers. With a codec, pass one value.
             copy: If false, a large array or memoryview is not copied, and you must not change it afterwards.
         """
+        # Nothing runs in the background, so first serve the subscribers' waiting requests.
         self._driver.catch_up()
         self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
 
@@ -191,6 +197,7 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
         """Return the next message, or ``Missed`` for a gap. Returns None after ``timeout_s``, or after ``stop``."""
         if self._is_newest:
             return self._receive_newest(timeout_s)
+        # The driver passes the item to ``take``, which frees its space in the window.
         item = self._driver.next(timeout_s, self._machine.take)
         return self._decode(item) if self._codec.has_values and item is not None else item
 
@@ -198,8 +205,9 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
         until = self._driver.end_of(timeout_s)
         with self._driver.turn():
             self._driver.receive_all()
-        while (first := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
-            item = self._machine.take_newest(first)
+        while (queued := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
+            # If a newer message of the same topic has arrived since, it replaces the queued one.
+            item = self._machine.take_newest(queued)
             decoded = self._decode(item) if self._codec.has_values else item
             if isinstance(decoded, Published):
                 return decoded
@@ -220,7 +228,8 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
         if self._is_newest:
             return await self._receive_newest()
         item = await self._driver.next()
-        if self._machine.take(item):
+        may_be_due_earlier = self._machine.take(item)
+        if may_be_due_earlier:
             # Reading the item may have changed ``next_deadline``. Run an empty action to make the driver update its
             # timer.
             self._driver.act(lambda now: ())
@@ -228,9 +237,9 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
 
     async def _receive_newest(self) -> Published:
         while True:
-            first = await self._driver.next()
+            queued = await self._driver.next()
             self._driver.receive_all()
-            item = self._machine.take_newest(first)
+            item = self._machine.take_newest(queued)
             decoded = self._decode(item) if self._codec.has_values else item
             if isinstance(decoded, Published):
                 return decoded

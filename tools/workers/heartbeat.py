@@ -58,6 +58,8 @@ class WorkerWatchdog(HangWatchdog):
 
     The base class calls ``_tick`` periodically on the event loop, and ``_enforce`` on the node's control thread while
     the loop is blocked. Unlike the base class, this watchdog sends no signal itself: the supervisor decides that.
+
+    A thread is *abandoned* if it still runs after its call or job has timed out or was cancelled.
     """
 
     _fallback_limit_s = MAX_BLOCK_S
@@ -71,6 +73,7 @@ class WorkerWatchdog(HangWatchdog):
         threads: AbandonedThreads,
         send: Callable[[bytes], None],
     ) -> None:
+        # A timeout that the user has set is *strict*: neither a debugger nor a call's remaining time extends it.
         super().__init__(network, is_strict=settings.hang_timeout_s is not None)
         self._file = file
         self._memory_limit = settings.worker_memory_limit
@@ -81,7 +84,7 @@ class WorkerWatchdog(HangWatchdog):
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        self._raise_unreachable_memory_limit()
+        self._increase_memory_limit_if_exceeded()
         with super().watching():
             faulthandler.register(HANG_SIGNAL, self._file, chain=True)
             try:
@@ -93,8 +96,8 @@ class WorkerWatchdog(HangWatchdog):
                 if self._threads.running():
                     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
-    def _raise_unreachable_memory_limit(self) -> None:
-        """Raise a limit that the worker exceeds from the start, because each replacement would exceed it too."""
+    def _increase_memory_limit_if_exceeded(self) -> None:
+        """Increase a limit that the worker exceeds from the start, because each replacement would exceed it too."""
         if not self._memory_limit:
             return
         used = resident_bytes()
@@ -124,6 +127,7 @@ class WorkerWatchdog(HangWatchdog):
         # Half of the hang timeout is enough, because the thread has already had the time limit of its call.
         limit_s = self._timeout_s / 2
         blocking = self._threads.blocking(limit_s)
+        # Send nothing if a replacement was already requested, or if no thread is in the way.
         if self.culprits or not blocking:
             self.culprits.update(blocking)
             return

@@ -19,7 +19,7 @@ class ClockSteps:
     """Notices when the wall clock is set, by comparing it with a steady clock.
 
     Stored times must use the wall clock, because no other clock survives a reboot. But a machine without a real-time
-    clock starts hours or years behind, and whatever it has stored before NTP sets the clock then looks that old.
+    clock starts hours or years behind. When NTP corrects it, an item stored a minute ago seems hours or years old.
     """
 
     def __init__(self, wall_ms: Callable[[], int], steady_clock: Callable[[], float]) -> None:
@@ -48,7 +48,7 @@ class ClockSteps:
     def skipped_ms(self, within_ms: float) -> int:
         """How far the clock was set forwards in the last ``within_ms``.
 
-        To expire items after an hour, compare their age with one hour plus ``skipped_ms`` of one hour.
+        Add this to a lifetime, so that a step expires nothing early: ``age_ms > ttl_ms + steps.skipped_ms(ttl_ms)``.
         """
         self._detect_step()
         since = self._steady_clock() - within_ms / 1000

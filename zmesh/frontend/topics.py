@@ -221,6 +221,7 @@ def is_event(message: AgentMessage, topic: str) -> bool:
     """Whether a message that has reached a subscription's agent is an event of a topic.
 
     Returns False for a broadcast, which every agent receives. Raises ``HandledElsewhere`` for a direct message.
+    ``topic`` is used only in the text of that error.
     """
     if message.group is None and message.to_agent is not None:
         raise HandledElsewhere(f"this agent only subscribes to {topic!r}: publish the message there")
@@ -243,6 +244,8 @@ class ClientFeed:
         *,
         sorts_by_priority: bool = False,
     ) -> None:
+        # The buffer numbers its messages from ``numbers``, which all feeds of one client share. When it is full, it
+        # borrows memory from ``pool``, which all clients share.
         self.buffer = EventBuffer(overflow, numbers, pool, sorts_by_priority=sorts_by_priority)
         self.agent_id: int | None = None  # This is set while the agent is open.
         self.is_away = False
@@ -286,6 +289,7 @@ class ClientFeed:
 
     def end_unconfirmed(self, entry: BufferedMessage) -> None:
         """Count a message as handled because it has been sent."""
+        # An entry has an ``outcome`` if the agent's handler is waiting for the client to take it.
         if entry.outcome is not None and entry.message.is_durable:
             self._unconfirmed.append((self._clock(), entry.message.message_id))
         self.buffer.end(entry)
@@ -296,6 +300,7 @@ class ClientFeed:
         self._unconfirmed.clear()
 
     def _record_unconfirmed(self, agent: Agent) -> None:
+        # If the client has ever confirmed, every unconfirmed event is in doubt. Otherwise, only the recent ones are.
         since = self._clock() - UNCONFIRMED_S
         ids = [message_id for sent_at, message_id in self._unconfirmed if self._has_confirmed or sent_at >= since]
         if ids:
@@ -325,10 +330,14 @@ async def observing(
     An observer that falls behind skips messages instead of slowing the publishers. The iterator reports each gap as
     ``MissedMessages``. With ``keeps_durable=True``, durable messages are never skipped.
 
+    ``last=N`` begins with the newest N retained messages, and ``last_values=True`` with all of them.
+
     The agent must not have a handler. It stays subscribed until it closes. Raises ``Refused`` or ``UsageError``.
     """
     node = node_of(network)
     manager = node.agent_manager
+    # With ``last_values``, a merger adds the stored values to the live events, and drops outdated or repeated ones.
+    # Only the subscribing must happen inside ``following``. The merger keeps working after that block.
     merger = None
     async with contextlib.AsyncExitStack() as stack:
         if last_values:

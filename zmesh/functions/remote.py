@@ -39,6 +39,7 @@ from zmesh.functions.steps import RemoteFunction, Step
 
 P = ParamSpec("P")
 R = TypeVar("R")
+# Such a function encodes a call's arguments on demand.
 PackLater = Callable[[], Awaitable[bytes]]
 
 
@@ -99,10 +100,14 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         self._backend = backend
         self._callee = backend.callee
         self._signature = backend.callee.signature
+        # If the function is a method of an actor, this key identifies the actor. ``RemoteFunction`` declares it.
         self._key = backend.callee.key
 
     async def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits_in_job: bool = True) -> bytes:
-        """Encode a call's arguments. Without the function's code, this may have to ask a worker for its parameters."""
+        """Encode a call's arguments. Without the function's code, this may have to ask a worker for its parameters.
+
+        If no worker is running, a caller inside a job waits for one, unless ``waits_in_job`` is false.
+        """
         backend = self._backend
         names: Sequence[str] = ()
         if args and self._signature is None:
@@ -115,6 +120,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
                     raise
                 to = backend.options.get("to", Capability(self.name))
                 names = await retry_in_job(backend, error, to, loop.time() - began, backend.parameters)
+        # Without the function's code, only a worker's description says whether objects must be tagged with their class.
         info = await backend.description() if self._callee.may_need_class_names(args, kwargs) else None
         return self._callee.pack(args, kwargs, names, info)
 
@@ -135,6 +141,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         # None marks the end of the calls.
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
         room = asyncio.Semaphore(self._backend.options.get("ahead", MAP_AHEAD))
+        # This ordered set has the calls whose results have not been yielded yet.
         unread = dict[asyncio.Task[Any], None]()
 
         async def feed() -> None:
@@ -289,28 +296,28 @@ class NamedCall(Coroutine[Any, Any, Any]):
         self._kwargs = kwargs
         self._coroutine: Coroutine[Any, Any, Any] | None = None
 
-    def _begun(self) -> Coroutine[Any, Any, Any]:
+    def _ensure_coroutine(self) -> Coroutine[Any, Any, Any]:
         if self._coroutine is None:
             self._coroutine = self._remote._call(self._args, self._kwargs)
         return self._coroutine
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._begun().__await__()
+        return self._ensure_coroutine().__await__()
 
     def __aiter__(self) -> AsyncGenerator[Any]:
         return self._remote._items(self._args, self._kwargs)
 
     def send(self, value: Any, /) -> Any:
         """Internal. asyncio calls this method of the coroutine protocol."""
-        return self._begun().send(value)
+        return self._ensure_coroutine().send(value)
 
     def throw(self, *error: Any) -> Any:
         """Internal. asyncio calls this method of the coroutine protocol."""
-        return self._begun().throw(*error)
+        return self._ensure_coroutine().throw(*error)
 
     def close(self) -> None:
         """Internal. asyncio calls this method of the coroutine protocol."""
-        self._begun().close()
+        self._ensure_coroutine().close()
 
 
 def remote_for(backend: CallBackend) -> BaseRemote:

@@ -76,7 +76,7 @@ def decoded(raw: Raw) -> Any:
 
 
 def fields_of(raw: Raw, names: Iterable[str]) -> dict[str, Raw]:
-    """The fields of an object that have one of these names. Other values have no fields."""
+    """Return only the named fields of an object, unlike ``members_of``. The result is empty if ``raw`` is no object."""
     return _fields(raw, tuple(names), forbid_unknown=False) if is_object(raw) else {}
 
 
@@ -93,6 +93,7 @@ def members_of(raw: Raw, expected: Iterable[str], *, forbid_unknown: bool = True
 
 def items_of(raw: Raw, limit: int) -> list[Raw]:
     """The first items of an array, up to ``limit``."""
+    # A missing item is an empty ``Raw``, which is false. JSON's ``0`` and ``null`` are not empty, and so are kept.
     return [item for item in msgspec.structs.astuple(_array_decoder(limit).decode(raw)) if item]
 
 

@@ -81,18 +81,24 @@ class SendQueue(ABC):
     sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``budget_base`` is the budget before
     subtracting pending records. Once nothing more can be sent, ``closed`` holds the error, and the budget is 0.
 
+    A parameter named ``room`` is the credit left. For example, a flush with a ``room`` of 1000 sets ``budget`` and
+    ``budget_base`` to 1000. After 300 bytes are appended, ``budget`` is 700, and ``pending_bytes`` is 300.
+
     Waiting senders continue by priority (``PriorityQueue``). HIGH and CRITICAL may overdraw the credit by
     ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
     """
 
     __slots__ = ("_ticket", "budget", "budget_base", "closed", "frame_bytes", "waiters")
-    __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # See ``Origin`` in ``outbox.py``.
+    # A received message can refer to its outbox. This makes msgspec treat the outbox as a dataclass without fields, so
+    # that the message can still be encoded.
+    __dataclass_fields__: ClassVar[dict[str, Any]] = {}
 
     def __init__(self, room: int) -> None:
         self.frame_bytes = FRAME_BYTES  # A link raises this limit in a burst.
         self.budget_base = self.budget = min(room, FRAME_BYTES)
         self.closed: NetworkError | None = None
         self.waiters: TicketQueue[WaitingSender] = TicketQueue()
+        # A sender that has to wait draws a *ticket*, its number in the queue. This holds the latest one.
         self._ticket = 0
 
     @property
@@ -119,7 +125,7 @@ class SendQueue(ABC):
             pending = self.budget_base - self.budget
             self.budget_base = room if room < self.frame_bytes else self.frame_bytes
             self.budget = self.budget_base - pending
-            if self.waiters.length:
+            if self.waiters.length:  # The attribute saves a call of ``__len__``.
                 self.wake_waiters(room - pending)
 
     async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:
@@ -148,7 +154,10 @@ class SendQueue(ABC):
         return self._ticket
 
     def _take_reserve(self, priority: int, size: int) -> bool:
-        """Whether ``size`` bytes of this priority may be appended after a flush that has left no budget."""
+        """Whether ``size`` bytes of this priority may be appended after a flush that has left no budget.
+
+        ``Link`` overrides this and ``_reserve_left``, because it keeps a separate reserve, and takes ``size`` from it.
+        """
         return priority >= HIGH and self.budget > -RESERVE_BYTES
 
     def _reserve_left(self, priority: int, room: int) -> int:
@@ -156,7 +165,11 @@ class SendQueue(ABC):
         return room + RESERVE_BYTES
 
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
-        """Whether a message for this agent may be appended without credit."""
+        """Whether a message for this agent may be appended without credit.
+
+        Only the outbox for local agents (``links/loopback.py``) allows that, for a lightly loaded agent. ``is_woken``
+        says that the sender has already waited for its turn.
+        """
         return False
 
     async def _wait_for_credit(self, waiter: WaitingSender) -> None:
@@ -176,6 +189,8 @@ class SendQueue(ABC):
     def wake_waiters(self, room: int) -> None:
         """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
         waiters = self.waiters
+        # ``choose`` returns the priority to serve next. The first sender to wake may use up all the room in a loop, so
+        # ``choose_first`` sometimes gives that place to a lower priority, which would otherwise starve.
         if waiters.length and room > 0:
             room -= self._wake_sender(waiters.choose_first())
         while waiters and room > 0:

@@ -1,12 +1,12 @@
 """Messages between the stores of nodes. Each is a STATE record for one of the services below.
 
+A *stream* is a numbered queue of messages to one node, such as the changes for one watch. A link's *credit* is how much
+the receiver currently allows it to send. A node's *causal history* names the CAUSAL writes that its agents have seen.
+
 An urgent message is sent at once, even beyond the link's credit: it is small, and a caller waits for it. Other messages
 are sent in order, when the link has room. While the path is congested, larger urgent messages are queued too, so that a
 burst of writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the
 Raft log. The causal history is always sent at once.
-
-A *stream* is a numbered queue of messages to one node, such as the changes for one watch. A link's *credit* is how much
-the receiver currently allows it to send.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024
 SMALL_BYTES: Final = 2048
 # This stream carries Raft's entries and snapshots. A watch uses its own number as its stream.
 LOG_STREAM: Final = -1
+# This stream carries the messages of ``Service.JOBS``.
 JOBS_STREAM: Final = -2
 
 
@@ -54,6 +55,7 @@ class _StateQueue:
 
     def __init__(self, link: Link) -> None:
         self.link = link
+        # A route is the header of records. STATE records have no agents, message type or TTL, so those fields are 0.
         self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
         self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
         # Each message of a stream is paired with whether it is urgent. It stays here until all of it is sent.
@@ -134,6 +136,7 @@ class Channel:
         is_stale = is_raft and queue.link.connection.is_reconnecting
         if queue.link.closed is not None or self._is_leaving or is_stale:
             return
+        # A link has a *preamble* while a change of the causal history is waiting to be sent on it.
         if needs_causes and queue.link.preamble is not None:
             queue.link.send_preamble()
 
@@ -201,7 +204,7 @@ class Channel:
                     queue.streams[stream] = waiting
 
     def receive(self, outbox: Outbox, group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
-        """The ``RecordReceiver`` of STATE records."""
+        """Pass a peer's STATE records to their services. Returns how many are still in progress, which is always 0."""
         for payload in group.payloads:
             receive = self._receivers.get(payload[0]) if payload else None
             if receive is None:

@@ -47,7 +47,7 @@ class _Turn:
         self.loop_start: Target | None = None
 
 
-# The current message handler first had its yield postponed in this turn, and at this time.
+# Once the current message handler has been spared a yield, this holds (the turn, the time of that first postponement).
 _FIRST_POSTPONEMENT: Final[ContextVar[tuple[_Turn, float] | None]] = ContextVar("zmesh_state_due", default=None)
 
 
@@ -67,7 +67,7 @@ class StatePacer:
     | write a, write b, write c         | anywhere, since nothing repeats    | ``LONG_RUN_S``       |
 
     A loop of only reads is treated like one of only writes, but always yields before a read. The store wraps each
-    write like this, and a read needs only the first check:
+    write as follows. For a read, it omits the second ``if``.
 
         if pacer.must_yield((key, None), is_write=True):
             await pacer.pause()
@@ -79,6 +79,7 @@ class StatePacer:
     def __init__(self, clock: Callable[[], float], committer: Committer, thread: LoopThread) -> None:
         self._clock = clock
         self._loop = asyncio.get_running_loop()
+        # The committer writes the weak store's changes to the disk.
         self._committer = committer
         self._thread = thread
         self._turn: _Turn | None = None
@@ -90,7 +91,10 @@ class StatePacer:
         self.must_yield_after_write = False
 
     def must_yield(self, target: Target, *, is_write: bool) -> bool:
-        """Record an operation, and return whether to ``pause`` before it. Raises ``UsageError`` on another thread."""
+        """Record an operation, and return whether to ``pause`` before it. Raises ``UsageError`` on another thread.
+
+        If the pause belongs after the operation, this returns False and sets ``must_yield_after_write``.
+        """
         # A loop that keeps writing one target takes this shortcut.
         now = self._clock()
         if target is self._repeated_write and now < self._repeat_until and is_write:
@@ -105,7 +109,8 @@ class StatePacer:
             turn = _Turn(task_id, now, is_write)
             self._begin_turn(turn)
 
-        # Yielding is safe before a run of reads, but not between reads and the writes that follow them.
+        # A loop that both reads and writes (the table's first row) yields when it returns to reading. Yielding before
+        # its write would let another task change the value that it has just read.
         wants_to_yield = False
         begins_new_run = is_write != turn.is_writing
         if begins_new_run:
@@ -120,7 +125,8 @@ class StatePacer:
             turn.loop_start = target
 
         run_s = now - turn.run_began_at
-        # A long run yields at the start of its loop body. After ``LONG_RUN_S``, it may yield anywhere.
+        # A loop of only reads or only writes (the other rows) is one long run, so the rule above never applies. It
+        # yields at the start of its body, or anywhere after ``LONG_RUN_S``.
         if run_s >= YIELD_AFTER_S:
             may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
             wants_to_yield = target == turn.loop_start or may_yield_anywhere
@@ -176,6 +182,7 @@ def _postpone_for_handler(turn: _Turn, now: float) -> bool:
     If a handler yields, the next message can overtake it. So a handler gets another ``LATE_YIELD_AFTER_S`` to finish.
     That time is kept in a context variable, and not in the turn, because many short handlers may share one task.
     """
+    # Only whether ``OVERDRAWN`` is set matters here: it has a value in message handlers, and is None elsewhere.
     is_in_handler = OVERDRAWN.get() is not None
     if not is_in_handler:
         return False

@@ -1,6 +1,9 @@
 """Writes and watches that survive an outage of the Raft store or a full disk.
 
 They extend ``zmesh.coordinator.retry``. A job must not fail only because its step cannot be stored right now.
+
+The store raises ``MinorityPartition`` for both problems, and sets its ``lacks_room`` for a full disk. The subclass
+``LeaseGone`` means that the writer's lease has expired, which no retry can repair.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from zmesh.state.strong.store import StrongStore
 logger = logging.getLogger("zmesh.jobs")
 # The timeout of one request to the Raft store.
 STORE_TIMEOUT_S: Final = TIMEOUT_S
-# This limit suits etcd, which accepts somewhat fewer operations than the mesh's own store.
+# A mesh can use etcd in place of its own Raft store, and etcd accepts somewhat fewer operations per transaction.
 MAX_TXN_OPERATIONS: Final = 112
 # This backoff is long, because each write that hits a full disk disturbs all users of the store.
 FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)
@@ -155,8 +158,10 @@ async def watch_forever(
     """
     while True:
         try:
-            done = await retry_until_available(store.read, (Get(prefix),), STORE_TIMEOUT_S)
-            async with aclosing(store.watch_promptly(prefix, done.revision + 1)) as batches:
+            # This read only finds the store's current revision, after which the watch begins.
+            current_state = await retry_until_available(store.read, (Get(prefix),), STORE_TIMEOUT_S)
+            async with aclosing(store.watch_promptly(prefix, current_state.revision + 1)) as batches:
+                # A generator starts only when it is read, so request its first batch before the reload.
                 first_batch = asyncio.ensure_future(anext(batches))
                 try:
                     await reload()

@@ -38,9 +38,9 @@ from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
 # This tag of a job has the id of its conversation.
-CONTEXT: Final = "a2a.context"
+CONTEXT_TAG: Final = "a2a.context"
 # This tag marks a job whose result is bytes. When the result is read, no worker may be running to say so.
-BYTES: Final = "a2a.bytes"
+BYTES_TAG: Final = "a2a.bytes"
 # ListTasks filters and sorts only this many of a token's newest jobs of a function.
 MAX_SEARCHED: Final = 1000
 # Sending the same message again starts a new task once the client has answered or cancelled the previous one. After
@@ -119,6 +119,7 @@ class FunctionTasks:
 
     def __init__(self, rights: ClientRights, function: str) -> None:
         self.function = function
+        # This returns ``ClientJob`` handles, whose ``found`` is the job's status when it was looked up or started.
         self._jobs = ClientJobs(rights, own_only=True)
 
     async def start(self, message: ClientMessage, info: FunctionInfo) -> JobTask:
@@ -127,9 +128,9 @@ class FunctionTasks:
         The job's id is a hash of the message. So a client that has lost the response, and sends its message again, gets
         the same task.
         """
-        tags = {CONTEXT: message.context_id or uuid.uuid4().hex}
+        tags = {CONTEXT_TAG: message.context_id or uuid.uuid4().hex}
         if returns_bytes(info):
-            tags[BYTES] = ""
+            tags[BYTES_TAG] = ""
         try:
             arguments = arguments_in(message.parts, info)
             identity = msgspec.json.encode([self.function, message.message_id, message.context_id])
@@ -139,7 +140,9 @@ class FunctionTasks:
                 job = await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
                 if job.is_new:
                     break
-                if not await _was_received(job):
+                # The id is taken, so this message was sent before. A retry gets the existing task. But a client that
+                # has answered or cancelled that task wants a new one, so the loop tries the next id.
+                if not await _has_client_acted_on(job):
                     return JobTask(job, job.found, is_repeated=True)
         except InvalidArguments as error:
             raise with_schema(error, info.arguments) from None
@@ -234,7 +237,7 @@ class JobTask:
 
     async def _artifact(self) -> Json:
         result = bytes(compact_json(await self._job.result_json()))
-        return {"artifactId": "result", "parts": [part_of(result, is_bytes=BYTES in self._status.tags)]}
+        return {"artifactId": "result", "parts": [part_of(result, is_bytes=BYTES_TAG in self._status.tags)]}
 
     async def wait(self) -> None:
         """Wait until the task has ended, or asks a question."""
@@ -244,6 +247,7 @@ class JobTask:
 
     async def events(self) -> Events:
         """The task, and then its changes until it has ended or asks a new question."""
+        # Each item is the name of an event, and its data.
         yield "result", {"task": await self.described()}
         ids = {"taskId": self._status.id, "contextId": _context_of(self._status)}
         async with contextlib.aclosing(self._changes()) as changes:
@@ -267,7 +271,7 @@ class JobTask:
                     return
 
 
-async def _was_received(job: ClientJob) -> bool:
+async def _has_client_acted_on(job: ClientJob) -> bool:
     """Whether the client has answered or cancelled this task, and therefore must have received its id.
 
     The same message is then no retry, and starts a new task.
@@ -289,7 +293,7 @@ def _sort_key(status: JobStatus) -> str:
 
 def _context_of(status: JobStatus) -> str:
     """The id of a job's conversation. A job that another frontend has started is a conversation of its own."""
-    return status.tags.get(CONTEXT, status.id)
+    return status.tags.get(CONTEXT_TAG, status.id)
 
 
 def _state_of(status: JobStatus) -> str:
@@ -309,9 +313,9 @@ def _task_status(status: JobStatus) -> Json:
         is_asking = status.state is JobState.ASKING
         about = {"schema": status.schema} if is_asking else {"fraction": status.fraction}
         # The message's id is derived from the status, so that every gateway uses the same one.
-        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible_fields(status)}").hex
+        message_id = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible_fields(status)}").hex
         metadata = {key: value for key, value in about.items() if value is not None}
         fields["message"] = agent_message(
-            name, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata
+            message_id, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata
         )
     return fields

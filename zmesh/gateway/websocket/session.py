@@ -3,6 +3,8 @@
 An *op* is one message of the protocol (``messages.py``). A session can outlast several connections. It puts the ops for
 the client into a ``ResumeBuffer`` (``flow_control.py``), which sends them over the current connection
 (``endpoint.py``).
+
+A ``Line`` is one encoded op: ``str`` for JSON, or ``bytes`` for MessagePack.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from zmesh.gateway.websocket.messages import Codec, Line, check_content
 from zmesh.gateway.websocket.operations import ClientSender, OpenOps, Perform, Reply
 from zmesh.security import Act
 
-# Each side must acknowledge after it has received this many ops.
+# This limits the unacknowledged ops: each side must send an ``ack`` after it has received this many.
 UNACKNOWLEDGED: Final = 64
 
 
@@ -115,6 +117,7 @@ class ClientSession:
         if self.receiver.agent is not None and caller.name != self.caller.name:
             self.receiver.agent.metadata = {**self.receiver.agent.metadata, "token": caller.name}
         if self.receiver.agent is None and not caller.has_same_token(self.caller):
+            # The agent that sends for this client belongs to the old token, and must be replaced before the next send.
             self._sender.is_outdated = True
         self._address = address
         self.caller.renew(caller)
@@ -126,11 +129,12 @@ class ClientSession:
 
     def _may_be_sent(self, line: Line) -> bool:
         """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
-        outgoing = msgspec.msgpack.decode(line, type=_WaitingOp) if isinstance(line, bytes) else _decode_waiting(line)
+        outgoing = msgspec.msgpack.decode(line, type=_WaitingOp) if isinstance(line, bytes) else _decode_json_op(line)
         if outgoing.op == "published":
             return outgoing.group is None or self.caller.may(Act.WATCH, outgoing.group)
         is_from_watch = outgoing.op == "value" and outgoing.id in self._open_ops.watches
-        # An op without contents only says that a key has no value, and may always be sent.
+        # ``seen`` is the vector clock of the key's value, and ``other`` has its CRDTs, such as a counter. An op with
+        # neither only says that the key has no value, and may always be sent.
         has_contents = bool(outgoing.seen or outgoing.other)
         if is_from_watch and has_contents:
             return self._state.may_read(outgoing.key)
@@ -214,6 +218,7 @@ class ClientSession:
             return
         handle = self._sync_handlers.get(kind)
         if handle is None:
+            # Only an op that opens a connection is in neither table, because ``endpoint.py`` handles it.
             raise UsageError(f"{op.op_name(kind.__name__)!r} must be sent first, and only once per connection")
         try:
             handle(request)
@@ -329,4 +334,4 @@ class _WaitingOp(Struct):
     other: msgspec.Raw = msgspec.Raw()
 
 
-_decode_waiting: Final = msgspec.json.Decoder(_WaitingOp).decode
+_decode_json_op: Final = msgspec.json.Decoder(_WaitingOp).decode

@@ -5,6 +5,9 @@ A mailbox treats a durable message like a request: when the handler returns or r
 
 Messages are dispatched in *spans*. A span is a run of consecutive messages of one *sequence*, which is all messages
 from one sender's journal to one agent at one priority.
+
+The *inbox* (``receiver.py``) uses this module. It stores the received messages, and its state machine decides which
+span to dispatch or retry next. It learns the outcomes through the callback ``on_progress``.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from zmesh.messaging.protocol.frames import Kind, decode_failure
 from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES
 from zmesh.messaging.runtime import NodeRuntime
 
-STALLED_S: Final = 1.0  # If a work item takes longer than this, the items behind it may be reassigned.
+# If a message takes longer than this, those behind it may move to another agent of their capability or queue group.
+STALLED_S: Final = 1.0
 SILENCE_CHECKS: Final = 10  # Handlers are checked this many times per silence timeout.
 MAX_CHECK_INTERVAL_S: Final = 10.0  # Those checks are at most this far apart.
 MAX_CACHED_ORIGINS: Final = 4096
@@ -60,15 +64,15 @@ class DispatchedSpan(Struct, eq=False):
     ``last``, ``counted``, ``next`` and ``reported`` are message numbers in the span's sequence.
     """
 
-    span: ReceivedSpan
-    last: int  # The handler gets no message after this one.
-    stored: StoredSpan
+    span: ReceivedSpan  # The inbox wants this range of message numbers handled.
+    last: int  # The handler gets no later message. It is below ``span.last`` if the policy allows only a prefix.
+    stored: StoredSpan  # This row of the journal has the contents. It may begin before ``span``.
     attempt: int  # The first message is on this attempt.
     # An attempt has already been counted for each message up to this number.
     counted: int
     opened: list[bytes] | None = None  # Sealed messages have their decrypted payloads here.
     next: int = 0  # All messages before this one have been handled.
-    reported: int = 0  # ``next`` had this value when the state machine was last told.
+    reported: int = 0  # ``next`` had this value when the inbox last processed the outcomes.
     error: str | None = None  # The message ``next`` has failed with this error.
     is_busy: bool = False  # The handler is working on ``next``.
     origin: Origin | None = None
@@ -92,10 +96,12 @@ class DispatchedSpan(Struct, eq=False):
         skipped = span.first - stored.first
         ids = stored.ids_from(span.first)
         senders = stored.senders
+        # ``trace`` has the headers, if any. A forwarded message has a proof among them, which the handler does not get.
         headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
         count = self.last - span.first + 1
         for index in range(skipped, skipped + count):
+            # If ``is_busy`` is still set, the previous message has no outcome yet, and this one must not overtake it.
             if self.is_busy or self.is_over or self.error is not None:
                 return
             if span.expires_at is not None and index > skipped and span.expires_at <= clock():
@@ -282,6 +288,8 @@ class InboxDispatcher:
                     delivery_id = next(iter(self._to_report))
                     dispatched = self._to_report.pop(delivery_id)
                     has_outcome = dispatched.next > dispatched.reported or dispatched.error is not None
+                    # The handler has finished with what it was given, so the delivery ends. The inbox dispatches any
+                    # remaining messages again.
                     if has_outcome and not dispatched.is_busy:
                         dispatched.is_over = True
                         del self._in_flight[delivery_id]

@@ -8,16 +8,16 @@ from zmesh.base.model import AgentMessage
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
-_TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMARY KEY) WITHOUT ROWID"
+_CREATE_TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMARY KEY) WITHOUT ROWID"
 
 
 @exported_from("zmesh")
 def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
     """Whether this durable message is handled for the first time, as far as the database of ``connection`` knows.
 
-    Puts the message's id into the table ``zmesh_handled`` of that database, in the transaction that is open there or
-    begins here; commit it together with the effect. If the process dies after that commit, and before zmesh has noted
-    that the message was handled, the handler runs again: then ``once`` returns False, and the handler returns.
+    Puts the message's id into the table ``zmesh_handled`` of that database, and begins a transaction if none is open.
+    Commit that transaction together with your own changes. If the process dies after the commit, but before zmesh has
+    noted that the message was handled, the handler runs again. ``once`` then returns False.
 
         async def deposit(message):
             with database:                                   # one transaction, committed at the end
@@ -32,7 +32,7 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
         raise UsageError("once() needs an open transaction: execute BEGIN first, or do not use isolation_level=None")
     if not connection.in_transaction:
         connection.execute("BEGIN IMMEDIATE")  # A deferred transaction can fail if another process writes too.
-    connection.execute(_TABLE)
+    connection.execute(_CREATE_TABLE)
     added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (message.message_id,))
     return added.rowcount == 1
 

@@ -66,8 +66,8 @@ class Observer:
         self._missed: dict[tuple[str, str | None], MissedMessages] = {}
         # This maps (node id, incarnation, group) to the next expected message number.
         self._expected: dict[tuple[str, int, str], int] = {}
-        # The policy has forbidden these keys of ``_expected``, so a gap before their next frame is blamed on the
-        # policy.
+        # These keys of ``_expected`` belong to groups that the policy has stopped this node from watching. If frames
+        # arrive again later, the gap is reported as forbidden, and not as the result of slow reading.
         self._forbidden: set[tuple[str, int, str]] = set()
         self._wakeup = asyncio.Event()
         self._is_closed = False
@@ -79,6 +79,7 @@ class Observer:
         if not frame.is_retained:
             key = node_id, frame.incarnation, frame.group
             expected = self._expected.pop(key, frame.first)
+            # Limit the memory. Forgetting the numbers only hides a gap before each group's next frame.
             if len(self._expected) >= MAX_GROUPS:
                 self._expected.clear()
             self._expected[key] = frame.first + frame.count
@@ -180,6 +181,7 @@ class Observer:
             # A retained message has its payload in ``body``, and its other fields in ``data``.
             wire_record = replace(decode_retained_record(frame.data), payload=frame.body)
             record = RetainedMessage(*astuple(wire_record))
+            # The wait needs only the sender's id, so a record group without payloads is enough.
             await self._wait_until_known(origin, [TopicRecordGroup(record.from_agent, [])])
             if not self._runtime.access.may_publish(origin.node_id, origin.group, record.from_agent):
                 return ()
@@ -188,6 +190,7 @@ class Observer:
         _, _, after_topic = frame.data.partition(b"\0")
         decoded = decode_topic_frame(after_topic)
         record_groups = decoded.record_groups
+        # A large payload travels beside the frame, which has an empty placeholder for it.
         if frame.body:
             record_groups[0].payloads[0] = frame.body
         await self._wait_until_known(origin, record_groups)
@@ -198,6 +201,7 @@ class Observer:
 
     async def _wait_until_known(self, origin: Origin, record_groups: Sequence[TopicRecordGroup]) -> None:
         """Wait until the publishing agents appear in the registry, so that the policy can be checked for them."""
+        # ``postpone`` returns True while a sender is unknown, but only up to a time limit.
         while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110  # No event marks this.
             await asyncio.sleep(NEWCOMER_POLL_S)
 

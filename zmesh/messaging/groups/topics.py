@@ -8,6 +8,8 @@ link instead, and so do batches of many topics. An urgent frame takes both paths
 
 Terms:
 
+- A *group* is the name that agents publish to, and its *topic* is that name as a PUB/SUB prefix. Broadcasts have a
+  topic too, but their group is None.
 - A *link* is the reliable connection to one peer. It also carries acknowledgements and *repairs* (retransmissions).
 - A *record group* is a run of messages in a frame that share their sender, encoding and trace headers.
 - An *urgent* message has the priority HIGH or CRITICAL.
@@ -191,9 +193,11 @@ class FlushBatch:
         return True
 
     def send(self) -> None:
+        # A link's *preamble* names the CAUSAL writes that this node has seen. It must precede the messages.
         if self._links.uses_preambles:
             self._links.send_preambles(self.frames)
         for node_id, frames in self.frames.items():
+            # A link carries all published frames as repairs, even if they are sent for the first time.
             self._links.link_to_node(node_id).add_repairs(frames)
 
 
@@ -201,6 +205,8 @@ class TopicFlusher:
     """Flushes all topics that have new messages, at most once per event loop iteration."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
+        # The node's ``SendPacer`` keeps its state here. ``pace.is_scheduled`` means that the pacer will cause a flush.
+        # With ``pace.is_coalescing``, it first waits a moment for more messages to share the frames.
         self.pace = QueuePace()
         self._positions = positions
         self._runtime = runtime
@@ -208,6 +214,7 @@ class TopicFlusher:
         self._unsent: dict[PublishedTopic, None] = {}
         # ``send_now`` has flushed these topics. They are kept apart, so that its next call need not visit them again.
         self._undelivered: dict[PublishedTopic, None] = {}
+        # Unlike ``pace.is_scheduled``, this means that ``flush`` is already queued on the event loop.
         self._is_scheduled = False
         links.pacer.on_flush.append(self.send_now)
 
@@ -263,6 +270,7 @@ class TopicFlusher:
                     remaining[topic] = None
             due = remaining
             batch.send()
+            # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
             self._positions.frames_published(batch.now, MANY_TOPICS)
             self._runtime.timers.wake(TimerGroup.TOPICS)
         return due
@@ -285,17 +293,18 @@ class TopicParts(Struct, frozen=True):
     links: LinkTable
     mailboxes: Mailboxes
     publish_socket: PublishSocket
-    members: LocalMembers
+    members: LocalMembers  # the subscribing agents of this node
     patterns: PatternSubscribers
     unicast: UnicastChannel
     large: LargeMessages
-    conflating_publisher: ConflatingPublisher
+    conflating_publisher: ConflatingPublisher  # serves ``newest=True`` subscribers
     observers: ObserverFeeds
     flusher: TopicFlusher
-    positions: PositionRequests
-    history: FrameHistory
-    throttles: Throttles
-    # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers.
+    positions: PositionRequests  # asks subscribers to acknowledge at once
+    history: FrameHistory  # the latest frames of all groups
+    throttles: Throttles  # the limits that slow subscribers have asked for
+    # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers. The
+    # first check comes after ``TAIL_WAIT.first_s``, when a silent subscriber is told how far the topic has got.
     behind: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
 
@@ -314,6 +323,9 @@ class PublishedTopic(SendQueue):
     1. ``append`` adds it to ``_record_groups``, the frame that is being built.
     2. ``flush`` sends the frame to other nodes, and queues it in ``_undelivered``.
     3. ``end_tick`` delivers the queued frames to local agents, from a callback of the event loop.
+
+    Stage 2 has two variants. ``send_pending`` skips the queue if no local agent needs the frame. Like ``flush``, it
+    leaves the sending to ``_send``. ``flush_into`` instead adds the frame to a batch of many topics.
     """
 
     __slots__ = (
@@ -347,6 +359,7 @@ class PublishedTopic(SendQueue):
     )
 
     def __init__(self, topic: bytes, parts: TopicParts, past: PastTopic = PastTopic()) -> None:  # noqa: B008  # frozen
+        """Create a topic. If it was evicted earlier while idle, ``past`` lets it continue its numbering."""
         runtime = parts.runtime
         super().__init__(runtime.window_bytes)
         self.topic = topic
@@ -392,6 +405,8 @@ class PublishedTopic(SendQueue):
         if parts.throttles.groups:
             throttled_room = max(0, parts.throttles.room_bytes(self.origin.group))
             self.refill(min(runtime.window_bytes, throttled_room))
+
+    # -- building a frame ----------------------------------------------------------------------------------------------
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
         """Add a message to the next frame. This is a faster ``append`` for small, keyless, normal-priority messages."""
@@ -533,6 +548,8 @@ class PublishedTopic(SendQueue):
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
+    # -- sending frames ------------------------------------------------------------------------------------------------
+
     def may_coalesce(self) -> bool:
         """Whether the pending frame may wait for more messages. Local agents get each message in the next tick."""
         sender = self._record_groups[0].from_agent if len(self._record_groups) == 1 else NO_SENDER
@@ -598,7 +615,7 @@ class PublishedTopic(SendQueue):
         is_received_here = self._undelivered or parts.members.members_of(self.topic)
         if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
             frame = PublishedMessages(record_groups, first, batch.timestamp, size)
-            self._offer_to_others(group, frame)
+            self._offer_and_retain(group, frame)
             if is_received_here:
                 self._queue_for_local_agents(frame)
                 return False
@@ -686,7 +703,7 @@ class PublishedTopic(SendQueue):
         data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
-            self._offer_to_others(group, frame)
+            self._offer_and_retain(group, frame)
 
         if frame.priority >= HIGH:
             self._last_urgent = first
@@ -697,7 +714,8 @@ class PublishedTopic(SendQueue):
         is_burst = self.budget <= 0 and count >= BURST_MESSAGES
         self.frame_bytes = self._burst_bytes if is_burst else FRAME_BYTES
 
-        # Keep the frame for retransmission, and count it against flow control.
+        # Keep the frame for retransmission, and count it against flow control. ``link_copies`` sends it to the
+        # subscribers that do not listen on the PUB socket yet.
         now = runtime.clock()
         link_copies = machine.published(now, count, data)
         parts.positions.frames_published(now)
@@ -733,7 +751,7 @@ class PublishedTopic(SendQueue):
     def _burst_bytes(self) -> int:
         return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
-    def _offer_to_others(self, group: str, frame: PublishedMessages) -> None:
+    def _offer_and_retain(self, group: str, frame: PublishedMessages) -> None:
         """Make a frame available to wildcard and ``newest=True`` subscribers. Retain its messages if configured."""
         parts = self._parts
         if not self.machine.was_published_to:
@@ -801,7 +819,10 @@ class PublishedTopic(SendQueue):
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
     def rewind(self, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]) -> tuple[int, int]:
-        """Hold earlier frames for a late subscriber, which then requests them. See ``TopicPublisher.rewind``."""
+        """Hold earlier frames for a late subscriber, which then requests them. See ``TopicPublisher.rewind``.
+
+        Returns the numbers of the first message that it should get, and of the oldest that can still be sent.
+        """
         start = self.machine.rewind(self._runtime.clock(), node_id, since, first, frames)
         # There is nothing to send, but the call schedules the check for unacknowledged messages.
         self.notify_subscribers(())

@@ -3,8 +3,8 @@
 Such a group lists an *address* (receiver, sender, message type) for each message in its ``correlations`` field.
 Messages beyond the end of that list repeat the last address.
 
-The *general path*, ``RecordDispatcher.deliver``, would need a new ``Batch`` and a new *start* of a coroutine (see
-``EagerStarter``) whenever the address changes. Those cost more than a single message. Here, consecutive messages share
+The *general path*, ``RecordDispatcher.deliver``, creates a ``Batch`` and starts a coroutine whenever the address
+changes. That setup costs more than handling a single message. Here, consecutive messages share
 one batch and one coroutine until a handler suspends. The order of messages is the same as on the general path.
 ``perf/cliffs.py`` measures the gain.
 """
@@ -27,6 +27,7 @@ from zmesh.messaging.runtime import NodeRuntime
 # If the started coroutines handle fewer messages than this on average, the general path is faster.
 MIN_MESSAGES_PER_START: Final = 3
 
+# The general path has the same parameters and result as ``InterleavedDelivery.deliver``.
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
@@ -49,7 +50,8 @@ class InterleavedDelivery:
     ) -> int:
         """Deliver the messages, which are numbered from ``first``. Returns how many are queued or being handled.
 
-        Each of those releases ``credit_bytes`` to ``credit_window`` when it finishes.
+        Each of those releases ``credit_bytes`` to ``credit_window`` when it finishes, so that the peer may send more.
+        ``outbox`` is the link back to that peer, and its ``origin`` identifies the peer.
         """
         runtime = self._runtime
         mailboxes = self._mailboxes
@@ -65,19 +67,21 @@ class InterleavedDelivery:
             # Only the general path reports outcomes to waiting senders, and creates tracing spans.
             direct_count = 0
         messages = _messages(record_group, direct_count, first, timestamp, outbox.origin)
+        # ``starter.step`` runs a coroutine at once. It returns a task if the coroutine suspends, and otherwise None.
         starter = mailboxes.handlers.starter
         unfinished_count = 0  # This many messages still use their sender's credit.
-        delivered_count = 0  # This many messages have been delivered.
-        starts = 0  # This many coroutines have been started.
+        delivered_count = 0
+        coroutine_count = 0
 
         # Each pass starts one coroutine, which handles messages until a handler suspends or a message must wait.
         while delivered_count < direct_count:
             # Stop if handlers suspend so often that the coroutines save nothing. The first start is not counted.
-            is_worthwhile = delivered_count >= (starts - 1) * MIN_MESSAGES_PER_START
+            is_worthwhile = delivered_count >= (coroutine_count - 1) * MIN_MESSAGES_PER_START
             if not is_worthwhile:
                 break
-            starts += 1
-            # The batch is empty, and only describes the link. ``run_interleaved`` sets the owner's agent id.
+            coroutine_count += 1
+            # The coroutine reads from ``messages``, and records in ``work`` the current message, its mailbox and its
+            # agent's id. So the batch has no messages: it only says where they come from, and where their credit goes.
             batch = Batch(
                 messages=iter(()),
                 left=0,
@@ -138,4 +142,5 @@ def _messages(
 def _record_group_of(message: ReceivedMessage) -> RecordGroup:
     """Wrap one message in a record group, for the general path."""
     fields = message.to_agent or 0, message.from_agent, message.message_type, message.priority
-    return with_encoding(RecordGroup(Kind.MESSAGE, *fields, 0, [message.payload]), message.encoding)
+    ttl_ms = 0
+    return with_encoding(RecordGroup(Kind.MESSAGE, *fields, ttl_ms, [message.payload]), message.encoding)

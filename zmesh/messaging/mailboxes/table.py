@@ -27,11 +27,12 @@ from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.runtime import NodeRuntime
 
-# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
-# check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
+# A sender is *unknown* while it is not in the registry. After a policy change, the check of such a sender's permissions
+# is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
+SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
 
 class Mailboxes(dict[int, Mailbox]):
@@ -44,6 +45,8 @@ class Mailboxes(dict[int, Mailbox]):
     def __init__(self, runtime: NodeRuntime) -> None:
         super().__init__()
         self._runtime = runtime
+        # These limit the messages that no longer use their sender's credit. ``buffered_bytes`` counts those that wait
+        # in a mailbox, and ``in_flight`` those whose handlers are suspended.
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), runtime.clock, runtime.timers)
@@ -84,6 +87,7 @@ class Mailboxes(dict[int, Mailbox]):
         last_started = self.handlers.last_started_agent
         if last_started is not None and last_started in self and self[last_started].is_starting(origin, number):
             return f"next in line for the handler of agent {last_started}"
+        # At most one waiting batch contains the message.
         for batch, _ in self.handlers.waiting.among(origin, range(number, number + 1)):
             queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left
             return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
@@ -94,7 +98,7 @@ class Mailboxes(dict[int, Mailbox]):
         if now < self._sweep_at:
             return self._sweep_at
         # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
-        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
+        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * SWEEP_DELAY_PER_MAILBOX_S
         incidents = self._runtime.incidents
         stuck_before = self._stuck_agents
         self._stuck_agents = {}
@@ -187,9 +191,12 @@ class Mailboxes(dict[int, Mailbox]):
                 self._recheck_at = now + RECHECK_POLICY_S
             return if_unknown if verdict is None else verdict
 
+        # Access is *suspended* while a required audit log cannot be written.
         keeps_unknown_streams = not is_last_check or access.is_suspended
+        # Both ``refuse`` methods keep what ``is_allowed`` accepts, and end the rest.
         self.handlers.refuse(partial(is_allowed, if_unknown=keeps_unknown_streams), access.explain_ended)
         for mailbox in self.values():
+            # A handler's thread may be reading ahead in the backlog, and must stop before the backlog changes.
             mailbox.end_prefetch()
             mailbox.backlog.refuse(is_allowed)
         return self._recheck_at

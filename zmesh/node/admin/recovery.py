@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.25
 # A missing voter whose machine seems to be up gets this long to either open its replica or be declared dead.
-DOUBT_S: Final = 5.0
+MISSING_VOTER_WAIT_S: Final = 5.0
 # How long a node may take to describe its replicas. Then the survey starts again, with the nodes that are still up.
 SURVEY_TIMEOUT_S: Final = 2.0
 # The timeout of the read that tests whether the store works.
@@ -87,7 +87,7 @@ class RecoveryService:
         check_seconds(timeout_s=timeout_s)
         self._runtime.access.check(Act.ADMINISTER)
         try:
-            async with asyncio.timeout(DOUBT_S + timeout_s):
+            async with asyncio.timeout(MISSING_VOTER_WAIT_S + timeout_s):
                 return await self._recover(dry_run=dry_run)
         except TimeoutError:
             raise RequestTimeout(
@@ -98,6 +98,7 @@ class RecoveryService:
     async def _recover(self, *, dry_run: bool) -> StoreRecovery:
         host, source, survivors = await self._choose_source()
         if not dry_run:
+            # A request that names a source makes the host perform the recovery.
             await self._ask(host, source)
             while not await self._is_store_usable():  # noqa: ASYNC110 - it asks another node
                 await asyncio.sleep(POLL_S)
@@ -123,7 +124,7 @@ class RecoveryService:
             _, state = replica
             return recovered_at_ms(state.group_id), state.last_term, state.last_index
 
-        doubt_until = self._runtime.clock() + DOUBT_S
+        wait_until = self._runtime.clock() + MISSING_VOTER_WAIT_S
         while True:
             hosts = self._trusted_hosts()
             if not hosts:
@@ -152,7 +153,8 @@ class RecoveryService:
             has_quorum = has_leader or _has_majority(source, survivors)
             if not has_quorum and not may_return:
                 return host, source, survivors
-            if self._runtime.clock() >= doubt_until:
+            # Otherwise, survey again until the time is up. After that, only a quorum prevents the recovery.
+            if self._runtime.clock() >= wait_until:
                 if has_quorum:
                     raise UsageError(_explain_needless_recovery(source, survivors))
                 return host, source, survivors
@@ -178,6 +180,7 @@ class RecoveryService:
 
     async def _survey(self, record: NodeRecord, members: Sequence[str]) -> list[tuple[str, ReplicaState]] | None:
         """The replicas of a node, each with the node's name; None if it does not answer."""
+        # Only older versions omit this field from their registry record.
         if record.replicas is None:
             raise UsageError(
                 f"{record.node_id} has a replica, and runs an older version of zmesh that cannot take part in a "

@@ -45,7 +45,7 @@ MAX_PING_S: Final = 0.5
 # respond within a grace period, which is this fraction of its timeout.
 GRACE_SHARE: Final = 1 / 16
 # A tunnel becomes suspect when it has been silent for this many grace periods.
-DOUBT_AFTER: Final = 3
+SUSPECT_AFTER_GRACE_PERIODS: Final = 3
 # A short wait follows the grace period, in case this thread was stalled and has not read the answer yet.
 FINAL_READ_S: Final = 0.02
 # If the wall clock advances this much between two pings, the machine has slept, or the process was stopped.
@@ -79,7 +79,7 @@ class TunnelOwner(Protocol):
     """What a ``Tunnel`` needs of its node. It is called on the relay's thread."""
 
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
-        """The address of a member's relay. Raises ``OSError``."""
+        """The address of the member ``relay``, with ``offset`` added to its first port number. Raises ``OSError``."""
 
     async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:
         """Forward a call to one of this node's own ports, and close the connection in the end."""
@@ -106,7 +106,10 @@ class Tunnel:
         tasks: Tasks,
         timeout_s: float,
     ) -> None:
-        """``offset`` counts from the relay's first port. A relay that is silent for ``timeout_s`` is dialled again."""
+        """Prepare a tunnel to the member ``relay``, which relays on its first port number plus ``offset``.
+
+        A relay that is silent for ``timeout_s`` is dialled again.
+        """
         self.relay = relay
         self.offset = offset
         self.is_up = False
@@ -117,6 +120,7 @@ class Tunnel:
         self._incarnation = incarnation
         self._keys = keys
         self._owner = owner
+        # A *pipe* copies the bytes of one answered call. ``pipes.of_owner[self]`` counts those of this tunnel.
         self._pipes = pipes
         self._tasks = tasks
         self._ping_s = min(timeout_s / MIN_PINGS, MAX_PING_S)
@@ -181,8 +185,8 @@ class Tunnel:
 
         The timeout counts pings instead of seconds, so that a pause of this process is not blamed on the relay.
         """
-        in_doubt = asyncio.Event()
-        checking = self._tasks.spawn(self._end_if_dead(tunnel, relay, in_doubt), "relay tunnel check")
+        suspicion = asyncio.Event()
+        checking = self._tasks.spawn(self._end_if_dead(tunnel, relay, suspicion), "relay tunnel check")
         try:
             with suppress(OSError), closing(InterfaceChanges()) as changes:
                 while self._unanswered_pings < self._max_unanswered_pings:
@@ -190,32 +194,34 @@ class Tunnel:
                     self._unanswered_pings += 1
                     sent_at = time.time()
                     await asyncio.sleep(self._ping_s)
-                    is_silent = self._unanswered_pings * self._ping_s >= DOUBT_AFTER * self._grace_s
+                    is_silent = self._unanswered_pings * self._ping_s >= SUSPECT_AFTER_GRACE_PERIODS * self._grace_s
                     # Suspect the tunnel if the network interfaces have changed, the relay is silent, or this machine
                     # has slept.
                     if changes.take() or is_silent or time.time() - sent_at > SLEPT_S:
-                        in_doubt.set()
+                        suspicion.set()
         finally:
             checking.cancel()
         _end(tunnel)
 
-    async def _end_if_dead(self, tunnel: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
+    async def _end_if_dead(self, tunnel: socket.socket, relay: ControlAddress, suspicion: asyncio.Event) -> None:
         """End a tunnel that stays silent although the relay's machine answers a new connection.
 
-        The full timeout is for a slow or broken path. Waiting does not help if the path is fine, and a router has
-        forgotten the tunnel, this machine is in another network, or the relay is frozen.
+        The full timeout gives a slow or broken path time to recover. But if a new connection works, the path is fine,
+        and waiting is useless: a router has forgotten the tunnel, this machine has changed networks, or the relay is
+        frozen.
         """
         while True:
             # The event is set just before a ping is sent.
-            await in_doubt.wait()
+            await suspicion.wait()
             signals_before = self._signals
             while self._signals == signals_before:
                 if await _is_reachable(relay):
                     break
                 await asyncio.sleep(REDIAL_S)
             await asyncio.sleep(self._grace_s)
+            # If this thread was stalled during that sleep, an answer may be waiting unread. Let ``use`` read it.
             await asyncio.sleep(FINAL_READ_S)
-            in_doubt.clear()
+            suspicion.clear()
             if self._signals == signals_before:
                 _end(tunnel)
 

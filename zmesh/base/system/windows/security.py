@@ -1,6 +1,7 @@
 """The current user, and the security descriptors that say who owns a file and who may use it.
 
-``posix.py`` documents the public functions that both systems have.
+``posix.py`` documents the public functions that both systems have. Their parameters ``is_effective``, ``status`` and
+``mode`` matter only there.
 
 A SID (security identifier) names a user or a group, and an ACL (access control list) gives rights to SIDs. SDDL is the
 text form of a security descriptor.
@@ -29,7 +30,7 @@ _TOKEN_USER: Final = 1
 _TOKEN_USER_WORDS: Final = 32  # The structure has two words, and is followed by a SID of at most 68 bytes.
 _SDDL_REVISION_1: Final = 1
 _SE_FILE_OBJECT: Final = 1
-_OWNER_AND_DACL: Final = 0x1 | 0x4
+_OWNER_AND_DACL: Final = 0x1 | 0x4  # The DACL is the ACL that grants and denies access.
 _MAX_NAME_CHARACTERS: Final = 257
 
 
@@ -44,6 +45,7 @@ def _user_sid() -> str:
     try:
         user = (c_void_p * _TOKEN_USER_WORDS)()
         check(advapi32.GetTokenInformation(token, _TOKEN_USER, user, ctypes.sizeof(user), byref(DWORD())))
+        # The first word of the structure points to the SID.
         return _sid_at(c_void_p(user[0]))
     finally:
         kernel32.CloseHandle(token)
@@ -85,6 +87,7 @@ def file_access(file: Path | int, status: os.stat_result) -> FileAccess:
     owner = c_void_p()
     acl = c_void_p()
     security = c_void_p()
+    # The two None arguments omit the file's group and its auditing ACL. ``owner`` and ``acl`` point into ``security``.
     query = (_SE_FILE_OBJECT, _OWNER_AND_DACL, byref(owner), None, byref(acl), None, byref(security))
     if isinstance(file, int):
         error = advapi32.GetSecurityInfo(handle_of(file), *query)
@@ -108,6 +111,7 @@ def _acl_at(pointer: c_void_p) -> bytes | None:
 
 
 def how_to_restrict(path: Path, mode: int) -> str:
+    # F is full control. With (OI)(CI), files and subdirectories inherit it.
     rights = "(OI)(CI)F" if path.is_dir() else "F"
     # The first command removes the explicit entries, and the second one the inherited ones.
     return f'`icacls "{path}" /reset` and `icacls "{path}" /inheritance:r /grant:r "*{_user_sid()}:{rights}"`'

@@ -50,7 +50,7 @@ class AttemptLog:
     never delays a step. Only ``add`` is thread-safe.
     """
 
-    __slots__ = ("_added", "_attempt", "_is_flush_scheduled", "_records", "_stored", "_written_bytes")
+    __slots__ = ("_added_count", "_attempt", "_is_flush_scheduled", "_records", "_stored_count", "_written_bytes")
 
     def __init__(self, attempt: AttemptContext) -> None:
         # A cancelled job may run once more to clean up. That run is not listed as an attempt, so it gets no log.
@@ -58,14 +58,14 @@ class AttemptLog:
         # None means that the log is closed, and ignores new log records.
         self._attempt = None if is_cleanup else attempt
         self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
-        self._added = 0
-        self._stored = 0
+        self._added_count = 0
+        self._stored_count = 0
         self._written_bytes = 0  # This is the size of the last write.
         self._is_flush_scheduled = False
 
     @property
     def is_flushed(self) -> bool:
-        return self._stored == self._added
+        return self._stored_count == self._added_count
 
     def capture(self) -> None:
         """Start capturing what the current task logs. This includes tasks and threads that inherit its context."""
@@ -80,11 +80,13 @@ class AttemptLog:
         if record.exc_info and record.exc_info[1] is not None:
             message += "\n" + format_traceback(record.exc_info[1])
         message = truncate(attempt.credentials.mask(message), MAX_MESSAGE_BYTES)
+        # A traceback may show other mesh functions. Add a heading for each, so that it can be hidden from readers who
+        # may not call that function. The headings lengthen the message, so it is truncated again below.
         message = with_headings(message, attempt.context.store.function)
         level = truncate(record.levelname, MAX_NAME_BYTES)
         name = truncate(record.name, MAX_NAME_BYTES)
         self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, truncate(message, MAX_MESSAGE_BYTES)))
-        self._added += 1
+        self._added_count += 1
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             attempt.lifecycle.loop.call_soon_threadsafe(self._flush_soon)
@@ -93,7 +95,7 @@ class AttemptLog:
         """Stop capturing, and return the writes that save the log, for the transaction that ends the attempt."""
         attempt = self._attempt
         self._attempt = None
-        return (self._put(attempt),) if attempt is not None and self._records else ()
+        return (self._build_write(attempt),) if attempt is not None and self._records else ()
 
     async def flush(self) -> None:
         attempt = self._attempt
@@ -104,11 +106,11 @@ class AttemptLog:
         if not self._written_bytes:
             attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
             attempt.journal.flush_soon()
-        added = self._added
-        write = self._put(attempt)
+        added = self._added_count
+        write = self._build_write(attempt)
         self._written_bytes = len(write.value)
         if await attempt.claim.try_write(write):
-            self._stored = added
+            self._stored_count = added
 
     def _flush_soon(self) -> None:
         if self._attempt is not None and not self._attempt.lifecycle.is_over:
@@ -124,7 +126,8 @@ class AttemptLog:
             self._is_flush_scheduled = True
             self._flush_soon()
 
-    def _put(self, attempt: AttemptContext) -> Put:
+    def _build_write(self, attempt: AttemptContext) -> Put:
+        """Return the write that stores the newest records, up to ``MAX_LOG_BYTES``."""
         tail = []
         size = 0
         for record in reversed(self._records.copy()):

@@ -30,8 +30,8 @@ def as_step(function: Any, /) -> Any:
 
         agent = Agent(model, tools=[zmesh.as_step(search), zmesh.as_step(mesh.remote(weather))])
 
-    A replay matches the step by the function's name and its arguments, but ignores timestamps, message ids and clients.
-    Instances in its result keep their classes, even without an annotation. Outside a job, nothing is recorded.
+    A replay matches the step by the function's name and its arguments, but ignores timestamps, message ids and API
+    clients. Instances in its result keep their classes, even without an annotation. Outside a job, nothing is recorded.
 
     Args:
         function: A sync or async function, or a remote. If its first parameter is a ``zmesh.Context``, zmesh supplies
@@ -52,6 +52,7 @@ def as_step(function: Any, /) -> Any:
     name = function.__name__
     context_name, context_class = context_parameter(function)
 
+    # ``updated=()`` keeps the attributes of ``function``, which may be a remote, from being copied to the wrapper.
     @wraps(function, updated=())
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         caller = calling_job(name)
@@ -65,6 +66,7 @@ def as_step(function: Any, /) -> Any:
         # Outside a job, the function is simply called.
         if context_name:
             raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
+        # A sync function runs in the thread. An async one only creates its coroutine there, which is awaited here.
         result = await in_thread(function, *args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
@@ -79,6 +81,7 @@ def as_step(function: Any, /) -> Any:
 def calling_job(step_name: str) -> JobScope | None:
     """The job that records the current call. Raises ``UsageError`` if a job makes the call but cannot record it."""
     job = RUNNING_JOB.get()
+    # The scope is the part of the job that is running: a step, or the job's own function, whose scope has an empty id.
     scope = SCOPE.get()
     if not isinstance(job, Execution) or scope is None:
         return None
@@ -87,7 +90,8 @@ def calling_job(step_name: str) -> JobScope | None:
     if scope.attempt.lifecycle.loop is asyncio.get_running_loop():
         return JobScope(job, scope)
     # The call comes from another event loop. Inside a step, that is fine, because the step's own result is recorded.
-    if scope.id:
+    is_inside_step = scope.id != ""
+    if is_inside_step:
         return None
     raise UsageError(
         f"the step {step_name} must run on its job's event loop: define the job with 'async def', and await the call "

@@ -2,6 +2,12 @@
 
 Messages are stored in *spans*, which are runs of consecutive messages to one agent. A *ticket* is the sender's name for
 a span or a request. To *recall* a span means to have the server delete it, because the sender delivers it another way.
+
+Apart from storing spans, a sender can make three requests: to get copies of its spans, to recall spans, and to pause
+before a recall. During a pause, the server does not *assign* waiting messages, that is, choose agents for them.
+
+Two types have similar names. ``link``, an ``Outbox``, is the connection to the sender. ``outbox``, a ``DurableOutbox``,
+is this node's store of undelivered durable messages.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
 MAX_WATCHED: Final = WINDOW_BYTES // SPAN_COST_BYTES  # A server reports on this many spans of one sender.
-SERVER_SHARE: Final = 2  # Forwarded messages leave the server's own programs half of ``durable_limit_bytes``.
+LIMIT_DIVISOR: Final = 2  # Forwarded messages leave the server's own programs half of ``durable_limit_bytes``.
 
 
 class ForwardingServer:
@@ -71,7 +77,7 @@ class ForwardingServer:
 
         # The batch is stored or declined as a whole.
         outcome = DECLINED
-        if outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
+        if outbox is not None and outbox.has_spare_room(size_of(batch), LIMIT_DIVISOR):
             with suppress(JournalError, DecodeError):
                 if all(map(self._is_acceptable, spans)):
                     await self._commit(link, batch, outbox, spans)
@@ -83,7 +89,7 @@ class ForwardingServer:
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
 
-        # This field carries the tickets of every kind of request, and not only those of a recall.
+        # A batch can also carry a request. Despite its name, ``recalled`` has the tickets of all three kinds.
         if batch.recalled:
             await self._answer_request(link, batch, batch.recalled, outbox)
 
@@ -156,6 +162,7 @@ class ForwardingServer:
         node_id = link.origin.node_id
 
         def is_wanted(span: StoredSpan) -> bool:
+            # ``HELD`` is no real agent. It addresses the spare copies of events that are kept for unknown queue groups.
             return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
 
         async def send_one_batch(spans: deque[StoredSpan]) -> None:
@@ -177,6 +184,8 @@ class ForwardingServer:
                 async for spans in with_payloads(outbox.table, rows):
                     queue = deque(spans)
                     while queue:
+                        # Receivers before version 0.8 get no forwarded messages while a sender may still recall them.
+                        # Restart that waiting period.
                         outbox.postpone_earlier_versions()
                         await send_one_batch(queue)
 
@@ -190,6 +199,7 @@ class ForwardingServer:
             decode_target(span.target)
         acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
         may_send = any(self._runtime.access.may_some(span.from_node, act) for act in acts)
+        # A node may forward only its own messages: ``origin`` is the claimed sender, and ``from_node`` the link's peer.
         return may_send and span.origin == span.from_node and check_origin(span, self._signer)
 
     async def _commit(

@@ -89,6 +89,7 @@ class Linger:
     def _is_cut_off(self, node_id: str) -> bool:
         """Whether an outage is the reason for a peer's unacknowledged events, which then count as lost."""
         if node_id in self._away:
+            # A peer that has left, or whose process is known to have ended, has no entry: it had no outage.
             return node_id in self._wait_until
         # A peer that has returned during the wait may not have had the time to catch up.
         wait_began_at = self._deadline - MAX_OUTAGE_S

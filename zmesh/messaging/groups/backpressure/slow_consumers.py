@@ -39,10 +39,11 @@ CHECK_INTERVAL_S: Final = 0.25
 # At most this many gaps are stored for a slow agent. A gap is a range of messages that the agent missed from one
 # publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
-# An agent never misses a message of its own node if it is the only receiver. While it is stalled, publishers continue
-# until its backlog has this many windows.
+# If a stuck agent is the only receiver of a publisher on its own node, it is not skipped. Instead, the publisher may
+# continue until the agent's backlog has this many windows, and then has to wait.
 MAX_STALLED_WINDOWS: Final = 16
-# An agent counts as stalled only if a message takes this many times as long as its slowest recent one.
+# Some handlers are always slow. So an agent counts as working until a message takes this many times as long as its
+# slowest recent one.
 PACE_TOLERANCE: Final = 2
 # That allowance has a limit, because one long pause, such as at a breakpoint, looks like a slow message.
 MAX_MESSAGE_S: Final = 300.0
@@ -129,12 +130,12 @@ class Consumer:
         self.released_bytes = self.checked_bytes = 0
 
         # -- whether the agent is working
-        # The agent last released credit, or began to have a backlog, at this time.
+        # Three times are needed, because a loop over a topic finishes many messages before it releases their credit.
+        # ``progress_at`` gives the pace in bytes: the agent last released credit then, or began to have a backlog.
         self.progress_at = 0.0
-        # The agent was last known to be working at this time: it finished a message, or had not yet exceeded its usual
-        # time for one. ``progress_at`` is not enough, because a loop over a topic releases credit only once per batch.
+        # ``worked_at`` is the last sign of life: the agent finished a message, or was within its usual time for one.
         self.worked_at = -inf
-        # The agent last finished a message, or began to have a backlog, at this time.
+        # ``message_began_at`` times the current message: the previous one ended then, or the backlog began.
         self.message_began_at = 0.0
         # The slowest message took this long. That is forgotten after a window of fast messages.
         self._slowest_s = 0.0
@@ -145,8 +146,9 @@ class Consumer:
         self.slow_measurements = 0
         # A message waits about this long in the backlog.
         self.delay_s = 0.0
-        self._marked_at = 0.0
-        self._marked_bytes = 0
+        # The backlog that existed at this time is handled once ``released_bytes`` reaches ``_sample_end_bytes``.
+        self._sample_began_at = 0.0
+        self._sample_end_bytes = 0
         # The first entry of ``credits_held`` has been the same since this time.
         self.oldest_credit_since = 0.0
         self._oldest_credit: ConsumerCredit | None = None
@@ -194,20 +196,21 @@ class Consumer:
             self.checked_bytes = self.released_bytes
             self.progress_at = now
         elif now + LAG_LIMIT_S < self.message_began_at + usual_message_s:
-            # The current message is still within its usual time, so the agent counts as working. This stops
-            # ``LAG_LIMIT_S`` early, because a throttle lasts that long after the last sign of work.
+            # The current message is still within its usual time, so the agent counts as working. Publishers keep
+            # waiting for ``LAG_LIMIT_S`` after ``worked_at``. Its updates stop that much earlier, so that their wait
+            # ends together with the usual time.
             self.worked_at = now
 
     def _measure_delay(self, now: float) -> None:
-        """Estimate ``delay_s``: mark the current end of the backlog, and time how long the agent takes to get there."""
-        mark_age_s = now - self._marked_at
-        has_reached_mark = self.released_bytes >= self._marked_bytes
-        if not has_reached_mark:
-            self.delay_s = max(self.delay_s, mark_age_s)
+        """Estimate ``delay_s``: take the current backlog as a sample, and time how long the agent needs for it."""
+        sample_age_s = now - self._sample_began_at
+        is_sample_handled = self.released_bytes >= self._sample_end_bytes
+        if not is_sample_handled:
+            self.delay_s = max(self.delay_s, sample_age_s)
             return
-        self.delay_s = min(self.delay_s, mark_age_s) if self.held_bytes else 0.0
-        self._marked_at = now
-        self._marked_bytes = self.released_bytes + self.held_bytes
+        self.delay_s = min(self.delay_s, sample_age_s) if self.held_bytes else 0.0
+        self._sample_began_at = now
+        self._sample_end_bytes = self.released_bytes + self.held_bytes
 
 
 class SlowConsumers:
@@ -238,11 +241,12 @@ class SlowConsumers:
         self._mailboxes = mailboxes
         self._receivers = receivers
         self._missed = missed
-        # This is ``HOLD_UP_S``, extended by as much as the configured minimum wait extends ``LAG_LIMIT_S``.
+        # By default, this equals ``HOLD_UP_S``. If the configuration makes publishers wait longer than ``LAG_LIMIT_S``,
+        # it grows too, and still ends a second before they give up.
         self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
         self._buffer_bytes = ROOM_WINDOWS * runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
-        # These consumers have a backlog, or had one at the last check.
+        # This ordered set has the consumers that are holding unhandled messages, or were at the last check.
         self.holding: dict[Consumer, None] = {}
         self._check_at = 0.0
         # These are called with the time, after each periodic check.
@@ -419,6 +423,7 @@ class SlowConsumers:
         problem = f"{self.describe(consumer.agent_id)} is a slow consumer of {name}, and may miss messages"
         mailbox = self._mailboxes.get(consumer.agent_id)
         is_typed = mailbox is not None and bool(mailbox.subscriber)
+        # ``REMEDIES`` suits a typed subscriber, or an agent that is working. Any other agent may never be read at all.
         if group is not None and (is_typed or now - consumer.worked_at < self._wait_s):
             return f"{problem}: {REMEDIES}"
         return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"

@@ -2,7 +2,11 @@
 
 A write pushes a key's items to the shard's replicas, and each replica acknowledges them once they are on its disk. A
 read asks each replica for its items of the key. Every request names its sender's *epoch*: the version of the placement
-of shards on nodes. A *dot* is the id of one write, and ``number`` is always a shard's number.
+of shards on nodes. A parameter named ``number`` is always a shard's number.
+
+A node's *copy* of a shard is a *replica* if the placement assigns the shard to that node. Each write adds an *item* to
+the copy, under a unique id, its *dot*. The copy's *context* has all dots that it has seen, including those whose items
+were since overwritten or deleted. To *join* another node's items is to merge them into the copy.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ class AckDue(NamedTuple):
 
 
 class AckRequest(NamedTuple):
-    """A request that all replicas acknowledge the local items of a key. ``removed`` are dots known to have no item."""
+    """A request that all replicas acknowledge the local items of a key. ``removed`` has the dots of removed items."""
 
     ticket: int
     shard: int
@@ -80,7 +84,8 @@ class QuorumExchange:
         self._settings = settings
         # These are the open requests of this node, by ticket.
         self.ack_requests: dict[int, AckRequest] = {}
-        # Each ticket that has been sent maps to the nodes that have since reported that they had no copy.
+        # The keys are the tickets that have been sent. Each value is the set of nodes whose acks must be ignored,
+        # because they have since reported that they had no copy (see ``receive_ack``).
         self._sent_tickets: dict[int, dict[str, None]] = {}
         # These requests arrived before this node knew the epoch. Each is paired with its sender.
         self._early: list[tuple[str, Push | ReadRequest]] = []
@@ -90,12 +95,14 @@ class QuorumExchange:
     def request_acks(self, ticket: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
         """Ask each replica to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
 
-        Call it right after the write. ``removed`` are dots that are known here to have no item. Never use a ticket
+        Call it right after the write. ``removed`` has the dots of overwritten or deleted items. Never use a ticket
         twice, not even after a restart: a late answer to the last process would count for the new request.
         """
         request = AckRequest(ticket, number, key, removed)
         self.ack_requests[ticket] = request
         copy = self.copies[number]
+        # ``after_commit`` returns True if the write is on the disk already. Otherwise, it keeps the request, which
+        # comes back through ``request_committed``.
         is_committed = copy.shard.after_commit(request)
         if is_committed:
             self._send_request(copy, request, copy.replicas)
@@ -132,7 +139,7 @@ class QuorumExchange:
                 self._send_request(copy, request, (node,))
 
     def resend_without_patches(self, copy: ShardCopy, node: str, tickets: Iterable[int]) -> None:
-        """Send these requests in full to a node that could not apply their patches."""
+        """Send these requests in full to a node that could not apply their *patches*: edits of an earlier value."""
         for ticket in tickets:
             if ticket in self._sent_tickets and self.ack_requests[ticket].shard == copy.number:
                 self._send_request(copy, self.ack_requests[ticket], (node,), may_patch=False)
@@ -152,7 +159,11 @@ class QuorumExchange:
         self._effects.send_delta(copy, (change,), nodes, (request.ticket,), may_patch=may_patch)
 
     def receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
-        """Report an ack, unless its sender had no copy when the first piece arrived, and so may lack that piece."""
+        """Report an ack, unless its sender has reported a missing copy since the request was sent.
+
+        A large push is split into pieces, and only the last has the ticket. A node that got its copy midway would
+        acknowledge that ticket without having the earlier pieces.
+        """
         tickets = [ticket for ticket in ack.tickets if sender not in self._sent_tickets.get(ticket, ())]
         self._effects.pending += [Acked(ticket, sender, ack.epoch) for ticket in tickets]
 
@@ -195,7 +206,9 @@ class QuorumExchange:
         items = dict(copy.shard.committed_items(read.key))
         context = copy.shard.committed_context
         shared = None
-        # A long context is reduced to the writers that the reader knows, and items that it has are only named.
+        # With many writers, the full answer would be large. ``read.known`` has the dots of the reader's own items.
+        # Items that both sides have are left out, and only their dots are listed, in ``shared``. The context only has
+        # to show which of the reader's other items were removed, so it is reduced to the writers in ``read.known``.
         if read.known is not None and len(context.vector) > self._settings.many_writers:
             shared_dots = []
             for dot in read.known:

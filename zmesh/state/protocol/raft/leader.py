@@ -1,6 +1,9 @@
 """The leader's role: it accepts entries, replicates its log to the others, and decides what is committed.
 
 "The paper" and "the thesis" are the two descriptions of Raft that ``node.py`` cites.
+
+The leader first sends a peer *probes*: single messages that find out where their logs agree. A peer that needs entries
+which are no longer in the log gets a snapshot instead, in numbered *pieces*.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ NO_PIECE: Final = 1 << 62
 # Events that have not happened yet have this time.
 NEVER: Final = float("-inf")
 # If only a majority was asked to confirm a read, the other voters are asked after this many heartbeat intervals.
-PATIENCE_INTERVALS: Final = 0.1
+ASK_ALL_AFTER_INTERVALS: Final = 0.1
 # A probe carries at most this many bytes of entries, because a new member drops its first one while it opens its file.
 PROBE_BYTES: Final = 4096
 
@@ -134,6 +137,7 @@ class Leader:
     def hears_majority(self, now: float) -> bool:
         peers = self.peers
         min_timeout_s, _ = self.state.settings.election_timeout_s
+        # ``slowdown`` stretches the timeout after recent delays, so that an overloaded group keeps its leader.
         timeout_s = min_timeout_s * self.state.slowdown.factor(now)
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
@@ -202,6 +206,7 @@ class Leader:
         """
         state = self.state
         matches = {name: peer.match for name, peer in self.peers.items()}
+        # ``stable`` is the last index on the leader's own disk.
         matches[state.name] = state.disk.stable
         reached = state.configuration.majority_value(matches)
         if reached <= state.commit or reached < self.first_index:
@@ -321,7 +326,7 @@ class Leader:
             self.state.slowdown.record(now, now - peer.heard_at)
         peer.heard_at = now
         peer.round = max(peer.round, round_number)
-        if self.reads.await_confirmation:
+        if self.reads.are_awaiting_confirmation:
             self._answer_reads(now)
         return peer
 
@@ -522,6 +527,7 @@ class Leader:
         if self.reads.need_new_round and self.has_committed:
             self.round += 1
             self.reads.asked(self.round)
+            # An urgent read asks all voters. Other reads try a bare majority first, which takes fewer messages.
             has_asked_majority = False
             if not is_urgent:
                 has_asked_majority = self._ask_majority(now)
@@ -549,7 +555,7 @@ class Leader:
         for peer in voters[:needed]:
             self._ask_to_confirm(now, peer)
         heartbeat_s = self.state.settings.heartbeat_s
-        self._ask_all_at = now + PATIENCE_INTERVALS * heartbeat_s
+        self._ask_all_at = now + ASK_ALL_AFTER_INTERVALS * heartbeat_s
         if len(idle) == len(peers):
             # No heartbeat is needed until some peer has gone a whole interval without a question.
             self._heartbeat_at = max(self._heartbeat_at, min(peer.asked_at for peer in peers) + heartbeat_s)
@@ -595,6 +601,7 @@ class Leader:
         return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name
 
     def _send_timeout_now(self) -> None:
+        """Send ``TimeoutNow``, which starts an election at once, to the successor if it has the whole log."""
         peer = self.peers.get(self._successor)
         if peer is not None and peer.match == self.state.log.last_index:
             self.state.send(peer.name, TimeoutNow(self.state.group_id, self.state.term))
@@ -722,7 +729,7 @@ class PendingReads:
         return self.ticket > self._ready
 
     @property
-    def await_confirmation(self) -> bool:
+    def are_awaiting_confirmation(self) -> bool:
         """Whether a question is unanswered."""
         return self._asked != self._ready
 
@@ -738,7 +745,7 @@ class PendingReads:
 
     def confirmed(self, round_number: int) -> ReadsReady | None:
         """Process a majority's answers to the questions up to this one."""
-        if not self.await_confirmation or round_number < self._round:
+        if not self.are_awaiting_confirmation or round_number < self._round:
             return None
         self._ready = self._asked
         return ReadsReady(self._ready)
