@@ -74,6 +74,7 @@ def invite_on_disk(
     """Execute ``invite`` in a shell. A new invitation is printed as only its join string, for scripts."""
     _check_exclusive(is_list, withdraw, InvitationOptions(**options))
     if withdraw is not None:
+        # Withdraw it in this machine's files, or return None if the mesh can be reached and so must be told.
         return decide_on_disk(settings, lambda admin: admin.withdraw(withdraw, now_ms()), _withdrawal_reports)
     if is_list:
         return None if can_reach_mesh(settings) else invite_alone(settings, is_list, withdraw)
@@ -104,6 +105,7 @@ def invite_alone(settings: ClientSettings, is_list: bool, withdraw: str | None, 
 
 
 def _parse_address(text: str) -> str:
+    """Validate an address, and return it unchanged."""
     parse_peer_address(text)
     return text
 
@@ -113,7 +115,11 @@ def _parse_address(text: str) -> str:
     "create a join string (a secret invitation) for 'zmesh-node --join' on a new machine, or list or withdraw "
     "invitations",
     Argument(
-        "--valid", "how long the join string is valid: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
+        "--valid",
+        "how long the join string is valid: 600, 2h, 7d (default: 1h)",
+        "SECONDS",
+        seconds,
+        {"default": 3600},  # The default must equal ``INVITATION_S``.
     ),
     Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
     Argument(
@@ -131,6 +137,7 @@ def _parse_address(text: str) -> str:
         "after they stop",
         options=SWITCH,
     ),
+    # The arguments in a tuple are mutually exclusive.
     (
         Argument(
             "--list", "list the invitations, and the machines that used them", options=SWITCH | {"dest": "is_list"}
@@ -163,12 +170,12 @@ async def invite(
 
 
 def _create_invitation(
-    config: NetworkConfig, options: InvitationOptions, own: Sequence[str], *, for_scripts: bool
+    config: NetworkConfig, options: InvitationOptions, own_addresses: Sequence[str], *, for_scripts: bool
 ) -> list[Report]:
-    """Create an invitation. ``own`` lists this machine's addresses, which are used unless --address is given."""
+    """Create an invitation. ``own_addresses`` are used unless --address is given."""
     keystore = keystore_of(config)
     authority = keystore.authority()
-    addresses = options.address or own
+    addresses = options.address or own_addresses
     roles = options.role or ()
     if not addresses:
         raise KeystoreError(
@@ -187,6 +194,7 @@ def _create_invitation(
     warnings = [*keystore.inventory().warnings_of(roles), *relayed_authority_warning(relays)]
     label = zmesh.security.parse_join_string(join).label
     fields = {"join": join, "id": label, "valid_s": options.valid, "addresses": list(addresses), "warnings": warnings}
+    # ``next_machine`` returns the command to run on the new machine, and a line about its validity.
     if for_scripts:
         lines = [join]
     elif options == InvitationOptions():
@@ -197,8 +205,8 @@ def _create_invitation(
 
 
 def _listing_reports(listing: InventoryListing) -> Iterator[Report]:
-    heads = ["ID", "STATE", "CREATED ON", "UNTIL", "ROLES", "USED BY"]
-    lines = table([heads, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
+    headings = ["ID", "STATE", "CREATED ON", "UNTIL", "ROLES", "USED BY"]
+    lines = table([headings, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
     yield Report("invitations", lines, {"invitations": msgspec.to_builtins(listing.invitations)})
     yield from unreached_reports(listing.reach)
 

@@ -80,6 +80,13 @@ class Periodic:
     The holder of the lease sleeps until the stored ``Schedule`` is due, marks it as running, calls the function, and
     stores the next due time. These writes are fenced by the lease. A node that takes over reads the schedule, and so
     knows whether a run was interrupted.
+
+    In all methods, ``term`` is the singleton's lock, which this node holds for one term of office. The singleton sets
+    ``ending`` before it cancels the work.
+
+    ``CrashBackoff`` keeps a record of each attempt: ``start_writes`` add one, and ``clearing_writes`` delete them after
+    a run has ended. So its ``earlier`` attempts are those that never finished. An attempt *hangs* if it still runs
+    although its lease has ended.
     """
 
     def __init__(
@@ -238,7 +245,8 @@ class Periodic:
             release_locals(error)
             reason = f"{self._name} has failed: {type(error).__name__}: {error}"
             self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
-            # If the lost lock is the task's own lease, this write raises, and another node repeats the run.
+            # ``LockLost`` may concern ``term``, or a lock that the function took itself. A write tells them apart: it
+            # raises only if ``term`` is lost, and another node then repeats the run.
             if isinstance(error, LockLost):
                 await self._write(term, self._new_schedule(due_ms, is_running=True))
         else:
@@ -272,6 +280,7 @@ class Periodic:
 
     async def _write(self, term: Lock, schedule: Schedule, others: tuple[Operation, ...] = ()) -> None:
         operations = (Put(self._key, msgspec.msgpack.encode(schedule)), *others)
+        # ``change`` commits the operations, here without comparisons. It raises ``LockLost`` if the term has ended.
         await retry_until_available(change, self._store, (), operations, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
 
     # -- after the lease has ended -------------------------------------------------------------------------------------

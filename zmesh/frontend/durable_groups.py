@@ -19,8 +19,8 @@ class DurableGroupSummary(Struct, frozen=True):
 
     pattern: str
     queue: str
-    is_served: bool
-    age_s: float
+    is_served: bool  # The group has a running member.
+    age_s: float  # The group has existed for this long.
     backlog: int
     oldest_s: float
 

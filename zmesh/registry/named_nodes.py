@@ -32,7 +32,8 @@ def offering(registry: Registry, capability: str, name: str | None) -> list[tupl
         for agent in table.nodes[node_id].agents.values()
         if capability in agent.capabilities
     )
-    if capability == ECHO:  # The built-in agents yield to a user's service of that name.
+    # Each ``zmesh-node`` has a built-in "echo" agent. A user's own service of that name takes precedence.
+    if capability == ECHO:
         of_users = [(agent_id, node_id) for agent_id, node_id in found if not is_builtin_echo(agent_id, node_id)]
         found = of_users or found
     exact = [(agent_id, node_id) for agent_id, node_id in found if node_id == name and table.is_present(name)]
@@ -66,6 +67,7 @@ def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, s
         if why := _why_unusable(registry, node_id, agent):
             reason = why
         elif UNREACHABLE_KEY in agent.metadata:
+            # The agent stands for an external client whose connection is lost.
             unreachable.append((agent_id, node_id, agent.weight))
         else:
             reachable.append((agent_id, node_id, agent.weight))
@@ -79,6 +81,7 @@ def _why_unusable(registry: Registry, node_id: str, agent: AgentRecord) -> str:
     """Return why an agent cannot be given work, or "" if it can."""
     table = registry.table
     status = table.nodes[node_id].status
+    # One node may be designated as a fallback. Its agents can be used even while it accepts no other work.
     is_last_resort = node_id == table.index.last_resort
     if status is not NodeStatus.ACTIVE and not is_last_resort:
         return f"node {node_id} {WHY_IDLE[status]}"

@@ -46,6 +46,7 @@ from zmesh.state.weak.store import WeakStore
 if TYPE_CHECKING:
     import pycrdt
 
+# These classes have moved to ``zmesh``, but can still be imported from here.
 __getattr__ = former_names(__name__, "zmesh", "Counter Flag MultiRegister Register SharedMap SharedSet")
 
 logger = logging.getLogger("zmesh.state")
@@ -57,14 +58,19 @@ class LocalCrdt:
     Each operation waits until the key's shard is available here, and then works in memory. The store commits and
     replicates writes in the background. A *part* is one element of a set or one field of a map, and is identified by
     its ``name``.
+
+    A write tells the store its *need*: the values that it replaces, and that this node must therefore have. A need is
+    ``(key, name)`` for one part, ``(key, None)`` for the whole key, or None if the write replaces nothing.
     """
 
     def __init__(self, store: WeakStore, key: str, kind: ItemKind) -> None:
         self._store = store
         self._key = key
         self._kind = kind
+        # Operations in memory never suspend. The pacer makes a busy task yield now and then, so that replication runs.
         self._pacer = store.pacer
         self._whole_key = (key, None)
+        # The ``ShardUse`` is this node's handle to the key's shard.
         self._use = store.use_of(key)
 
     async def read(self, name: bytes | None = None) -> Any:
@@ -120,7 +126,8 @@ class LocalCrdt:
             await self._pacer.pause()
         shard = self._store.writable_now(self._use, need)
         if shard is None:
-            # A multi-register would keep showing each earlier value that this write fails to remove.
+            # A removal waits until the shard is loaded, whereas other writes wait only briefly. This write counts as a
+            # removal for a multi-register, which would otherwise keep showing the earlier values beside the new one.
             is_removal = self._kind is ItemKind.MULTI_REGISTER
             shard = await self._store.writable(self._use, self._key, need, is_removal=is_removal)
         item = shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
@@ -214,6 +221,7 @@ class PartsView:
         now_ms = self._wall_ms()
         changed = self._changes.take()
         # Rebuild the cache if the changes are unknown, or if the heap of expiries is mostly outdated entries.
+        # The margin of ``crdt.FEW`` entries keeps a small set from being rebuilt all the time.
         if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.FEW:
             self._read_all(shard.items(self._key), now_ms)
         else:
@@ -344,8 +352,9 @@ class Versioned:
         causes: bytes = b"",
         archive: bytes = b"",
     ) -> DistributedState:
-        """Write a value in place of those in ``seen``. None replaces all present values, unless the policy keeps them.
+        """Write a value in place of those that the writer has ``seen``.
 
+        If ``seen`` is None, all present values are replaced, except for siblings under the policy ``KEEP_ALL``.
         The earlier values of the same writer are replaced in any case: see ``_earlier_writes``.
 
         ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if the
@@ -363,7 +372,9 @@ class Versioned:
         node = writer_of(shard.replica_id)
         own = []
         if clock is not None:
-            if shard.replica_id in clock:  # A counter that the program has raised would hide this write itself.
+            # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
+            # write too, and mark it as replaced. So limit the entry to the writes that exist.
+            if shard.replica_id in clock:
                 clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
             own = self._earlier_writes(node, state, present)
             kept = [item for item in present if not (crdt_values.covers(clock, item.dot) or item.dot in own)]
@@ -373,6 +384,7 @@ class Versioned:
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
+        # ``archive`` is the older history that does not fit into the head. It is stored in the item's unused name.
         item = crdt_values.put_versioned(
             shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive
         )
@@ -470,8 +482,10 @@ def is_replica_id(name: str) -> bool:
 
 def _is_later_by_user_entries(clock: dict[str, int], item: CrdtItem) -> bool:
     """Whether ``clock`` is later than the item's clock, judging only by the entries that the program maintains."""
-    steps = [clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)]
-    return any(steps) and min(steps) >= 0
+    differences = [
+        clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)
+    ]
+    return any(differences) and min(differences) >= 0
 
 
 def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:
@@ -510,8 +524,8 @@ class Document:
         self._doc: pycrdt.Doc[Any] | None = None
         self._subscription: Any = None
         self._following: asyncio.Task[None] | None = None
-        # If an error has ended that task, it is raised at the end of the block.
-        self._refusal: NetworkError | None = None
+        # If an error has ended ``_follow``, which applies other nodes' changes, it is raised at the end of the block.
+        self._follow_error: NetworkError | None = None
         # The document already has the updates with these dots.
         self._seen: dict[Dot, None] = {}
         # This is true while stored updates are applied, so that they are not shared again.
@@ -554,24 +568,25 @@ class Document:
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait((self._following,))
-        refusal = self._refusal
-        self._refusal = None
-        if refusal is not None:
-            raise refusal
+        follow_error = self._follow_error
+        self._follow_error = None
+        if follow_error is not None:
+            raise follow_error
 
     async def _follow(self, doc: pycrdt.Doc[Any]) -> None:
         event = self._store.watchers.add(self.key)
         self._use.watchers += 1
         try:
             while True:
-                # This is raised if no node answers a client. The call has already waited, so it is retried at once.
+                # On a client, ``readable`` raises ``MinorityPartition`` if no node answers. It has already waited by
+                # then, so it is retried at once.
                 with suppress(MinorityPartition):
                     self._apply(await self._store.readable(self._use, self.key), doc)
                     if not await self._store.watchers.changed_and_readable(event, self.key):
                         return
         except NetworkError as error:
             logger.warning("the shared document %r no longer receives changes from other nodes: %s", self.key, error)
-            self._refusal = error
+            self._follow_error = error
         finally:
             self._use.watchers -= 1
             self._store.watchers.remove(self.key, event)

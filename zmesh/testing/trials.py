@@ -3,6 +3,10 @@
 A *trial* runs one scenario against a *subject*, the system under test (see ``scenario.py``). ``soak`` runs the trials
 of many seeds on all cores. ``replay`` repeats seeds in separate processes, to check that they are deterministic.
 ``shrink`` reduces a failing scenario to a smaller one that fails in the same way.
+
+A trial's *digest* is a hash of its whole run. A failure's *signature* is its text without times, numbers and names, so
+that two runs with the same bug compare equal. A scenario has one *host* for each node, and injects faults during its
+first ``fault_s`` seconds. The parameter ``jobs`` is a number of processes, as in ``make --jobs``.
 """
 
 from __future__ import annotations
@@ -140,7 +144,7 @@ class TrialRow(Struct, frozen=True):
     events: int
     simulated_s: float
     cpu_s: float
-    settled_s: float
+    settled_s: float  # The system converged this long after the end of all faults.
     failure: str = ""
     signature: str = ""
 
@@ -313,7 +317,7 @@ class _Interrupts:
 # compared: the time and number of every event, the text of every message, every observation.
 
 
-TIMEOUT_S: Final = 3600
+REPLAY_TIMEOUT_S: Final = 3600
 
 
 class Difference(Struct, frozen=True):
@@ -350,7 +354,9 @@ def _digests_from_subprocess(subject: str, seeds: range, hash_seed: int) -> list
     command = [sys.executable, "-m", "zmesh.testing", "digests", subject]
     command += ["--first", str(seeds.start), "--seeds", str(len(seeds))]
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    done = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=REPLAY_TIMEOUT_S, check=False
+    )
     if done.returncode:
         raise UsageError(f"a replay failed: {done.stderr.strip()[-500:]}")
     return done.stdout.split()
@@ -363,7 +369,7 @@ def _digests_from_subprocess(subject: str, seeds: range, hash_seed: int) -> list
 # large parts first, then single faults. It ends when no step helps, so each fault that is left is needed.
 
 
-# A trial takes a fraction of a second, and few scenarios need half as many trials.
+# A trial takes a fraction of a second, and most scenarios are shrunk in fewer than 500 trials.
 MAX_TRIALS: Final = 1000
 # A shortened scenario lasts this long beyond the failure, since the next simplification may delay that a little.
 SLACK_S: Final = 2.0
@@ -596,7 +602,7 @@ SHOWN_FAILURES: Final = 20
 
 
 def describe(outcome: Outcome, subject: str, *, scenario: bool = False) -> str:
-    """A failure as text: what, where, and the command that shows it again."""
+    """A failure as text: what, where, and the command that shows it again. ``scenario=True`` adds its JSON."""
     seed = outcome.scenario.seed
     lines = [
         f"{subject}: {outcome.failure}",

@@ -1,6 +1,8 @@
 """``Job`` and ``Jobs``, and the interfaces of their backends.
 
 The blocking client runs these classes too, so this module must stay free of asyncio and of the node's components.
+
+A job is *blocked* if its function's code has changed so that it no longer matches the job's recorded steps.
 """
 
 from __future__ import annotations
@@ -61,6 +63,7 @@ class JobBackend(Protocol):
 class JobChanges(Protocol):
     """The operations of ``Jobs`` that write.
 
+    ``spawn`` returns the job's id, and whether the job is new.
     ``retry_all`` and ``cancel_all`` return the number of affected jobs, or a warning if the function is unknown.
     """
 
@@ -81,6 +84,7 @@ class JobCatalog(Protocol):
 
 
 # Creates the backend of a job from its function, its id, and the exceptions that are raised as themselves.
+# The constructors below take this factory as ``ledger_of``, a name that their released signatures must keep.
 JobBackendFactory = Callable[[str, str, Classes], JobBackend]
 
 
@@ -184,6 +188,7 @@ class Job(Generic[R]):
         Only a worker knows their types. While there is none, models that a Python program has passed show the names of
         their fields instead of aliases, and their secrets.
         """
+        # Without a worker to apply the types, the JSON shows the arguments as stored, so secret fields are not masked.
         return await self._backend.arguments_json()
 
     async def children(self) -> list[JobStatus]:
@@ -214,7 +219,7 @@ class Job(Generic[R]):
         ``question_id`` selects the question, and with ``early`` the job need not have asked yet. Raises
         ``InvalidArguments`` for an answer of the wrong type, and ``WrongJobState`` if the job is not waiting for input.
         """
-        # Without the newline, a single digit would be valid MessagePack.
+        # An answer may be MessagePack or JSON, and a single digit is valid as both. The newline leaves only JSON.
         await self._backend.answer(b"\n" + _compact_answer(data), question_id, early=early)
 
     async def cancel(self, *, children: bool = False) -> bool:
@@ -253,7 +258,7 @@ class Jobs:
 
     def __init__(self, node: JobChanges, catalog: JobCatalog, ledger_of: JobBackendFactory) -> None:
         """Internal. Only zmesh creates these objects."""
-        self._node = node
+        self._changes = node
         self._catalog = catalog
         self._backend_of = ledger_of
 
@@ -296,7 +301,8 @@ class Jobs:
                 f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
             )
         job_id = None if job_id is None else checked_id(job_id)
-        job_id, is_new = await self._node.spawn(function, arguments, job_id, owner, tags, options)
+        # The backend applies the owner's quota: its jobs may not use more bytes than the queue still has free.
+        job_id, is_new = await self._changes.spawn(function, arguments, job_id, owner, tags, options)
         return Job(self._backend_of, function, job_id, read_untyped, is_new=is_new)
 
     def get(self, function: str, job_id: str) -> Job[Any]:
@@ -311,6 +317,7 @@ class Jobs:
 
         An id that ``spawn`` has generated stands for that job, and is found with one read.
         """
+        # A generated id ends with a suffix that is derived from its function. Any other id is sought in all functions.
         return self.get(await self._catalog.find(checked_id(job_id)), job_id)
 
     async def list(
@@ -363,7 +370,7 @@ class Jobs:
         ``BacklogFull``, the jobs that were already retried stay queued. An unknown function logs a warning.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
-        return _count_or_warn(await self._node.retry_all(wanted, dry_run=bool(dry_run)))
+        return _count_or_warn(await self._changes.retry_all(wanted, dry_run=bool(dry_run)))
 
     async def cancel_all(
         self,
@@ -381,7 +388,7 @@ class Jobs:
         ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
-        return _count_or_warn(await self._node.cancel_all(wanted, dry_run=bool(dry_run)))
+        return _count_or_warn(await self._changes.cancel_all(wanted, dry_run=bool(dry_run)))
 
     async def counts(self) -> builtins.list[JobCounts]:
         """Count the jobs of each function by state. This uses the same cache as ``list``."""

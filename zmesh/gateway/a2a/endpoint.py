@@ -101,6 +101,7 @@ async def card(request: Request) -> Response:
     info = None
     if request.headers.get("authorization"):
         caller = authenticate(request)
+        # Apply the token's rate limit, which raises ``Overloaded``.
         gateway.load.count(caller.name)
         info = await function_named(caller, name)
     body = msgspec.json.encode(_card(request, name, info))
@@ -160,6 +161,7 @@ def _usage(info: FunctionInfo) -> str:
     name = text_parameter(info)
     if name is None:
         return f"Send its arguments as one JSON object, in a data part or as the whole text. Its schema: {schema}"
+    # ``linked`` resolves the schema's ``$ref`` entries.
     what = "Plain text" if accepts_string(linked(info.arguments)["properties"][name]) else "A bare value as text"
     return f"{what} is its argument {name!r}. Or send a data part with this schema: {schema}"
 
@@ -304,6 +306,7 @@ async def _call(request: Request, info: FunctionInfo, message: ClientMessage) ->
     is_bytes = returns_bytes(info)
     try:
         values = call_function(agent, to, info, arguments_in(message.parts, info), timeout_s=CALL_TIMEOUT_S)
+        # Reword errors for the client, for example by suggesting similar names for an unknown function.
         with suggesting_names(caller, to, CALL_TIMEOUT_S):
             async with contextlib.aclosing(values):
                 async for value in values:
@@ -328,6 +331,7 @@ def _error_of(problem: Problem) -> object:
 async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes]:
     """Wrap each event in a JSON-RPC response.
 
+    An event is a name and data. The last one is named "end" or "error", and one without a name is a keepalive.
     A client would take a stream that just stops for a complete one, so an interrupted stream ends with an error.
     """
     name = ""
@@ -346,6 +350,7 @@ async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes
         yield event("message", rpc.response(error=_error_of(problem)))
 
 
+# ``routes`` need a token, and ``open_routes`` do not.
 routes: Final = [Route("/a2a/{name:path}", receive, methods=["POST"])]
 open_routes: Final = [
     Route("/a2a/.well-known/agent-card.json", card_without_name),

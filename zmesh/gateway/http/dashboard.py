@@ -100,6 +100,7 @@ class Leaders(Struct, frozen=True):
     Without a Raft store there are none; ``strong`` is null if an etcd replaces the store.
     """
 
+    # ``strong`` describes the Raft store. ``holders`` has the holders of its locks, and is empty until a store exists.
     strong: StrongStatus | None
     holders: list[Holder]
     usage: StoreUsage
@@ -255,7 +256,7 @@ async def _tail_events(request: Request, params: TailParams) -> Events:
     async def collect(items: AsyncIterator[AgentMessage | MissedMessages]) -> None:
         nonlocal published
         async for item in items:
-            if item.group is None:
+            if item.group is None:  # A broadcast or a direct message belongs to no topic.
                 continue
             published += item.count if isinstance(item, MissedMessages) else 1
             if isinstance(item, AgentMessage):
@@ -301,5 +302,6 @@ async def metrics(request: Request) -> Response:
     return Response(data, headers={"Content-Type": media_type})
 
 
+# ``routes`` need a token, and ``open_routes`` do not. The handlers with ``@operation`` register themselves.
 routes: Final = [Route("/metrics", metrics)]
 open_routes: Final = [Route(path, page) for path in FILES]

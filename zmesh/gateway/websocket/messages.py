@@ -67,7 +67,7 @@ def check_size(what: str, payload: bytes) -> bytes:
 def check_content(text: str | None, data: bytes | None) -> bytes:
     """The payload of a message, from its text or its data.
 
-    Raises ``UsageError`` if it has both, ``MessageTooLarge``.
+    Raises ``UsageError`` if it has both, and ``MessageTooLarge`` if it exceeds the limit.
     """
     if text is not None and data is not None:
         raise UsageError("a payload must be either 'text' or 'data' (base64 in JSON), not both")
@@ -83,6 +83,7 @@ def encoding_in(sent: ToAgentOp | PublishOp | BroadcastOp | AnswerOp, payload: b
 
 def format_fields(codec: Codec, message: AgentMessage) -> dict[str, Any]:
     """The format of a message, and its value if the client cannot read that from ``text`` or ``data``."""
+    # A packed payload is MessagePack, which the gateway converts for a JSON client.
     if message.encoding is Encoding.PACKED and codec.subprotocol == JSON_PROTOCOL:
         return value_fields(message)
     return {"format": message.encoding.name.lower()} if message.encoding else {}
@@ -278,9 +279,11 @@ class RequestOp(ToAgentOp):
 class StreamOp(ToAgentOp):
     """Request a stream. The gateway sends one ``item`` for each item, and then ``end`` or ``error``."""
 
+    # The gateway may send this many items beyond those that the client has reported as ``taken``.
     ahead: int = 256
     timeout_s: float | None = None
     idle_timeout_s: float | None = None
+    # With ``resume``, the stream of a resumable handler continues after the handler's node is lost.
     resume: bool = False
     idempotent: bool = False
 
@@ -340,9 +343,11 @@ class JoinOp(_FromClient):
 
     id: int
     group: str
+    # The client first gets this many retained messages or, with ``last_values``, all of them.
     last: int = 0
     last_values: bool = False
     queue: str | None = None
+    # With ``newest``, the client gets one message at a time, and superseded messages are dropped.
     newest: bool = False
     durable: bool = False
 
@@ -396,6 +401,7 @@ class PutOp(_FromClient):
     data: bytes | None = None
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     ttl_s: float | None = None
+    # The client copies this vector clock from the ``value`` op that it has read.
     seen: dict[str, Annotated[int, Meta(ge=0, le=2**63 - 1)]] | None = None
 
 
@@ -467,7 +473,7 @@ class PublishedOp(_WithValue):
     group: str | None = None
     key: str = ""
     retained: bool = False
-    # The client must acknowledge such a message at once, because it gets the next one only then.
+    # If the client has joined with ``newest``, it must acknowledge the message at once to get the next one.
     newest: bool = False
 
 

@@ -10,7 +10,8 @@ In both forms, an entry of ``batch.options`` applies from the list index ``at`` 
 field of a span or record is the number of the preceding message, by which the receiver detects a gap.
 
 A *sealed* message is encrypted end to end, and has ``SEALED`` added to its message type. A span has an ``origin`` if
-one node delivers it on behalf of another. Its *proof* is then the signature of that original sender.
+one node delivers it on behalf of another. Its *proof* is then the signature of that original sender. The proof
+travels among the span's trace headers.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED, trace_of
 
 MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's limit, plus its payload.
-# The batches of earlier versions have no options.
+# The batches of earlier versions have no options. So the process that numbered their messages (``producer_id``) is
+# unknown, and so is the lowest number that their sender still stores (``oldest``).
 DEFAULT_OPTIONS: Final = DurableBatchOptions(at=0, producer_id=UNKNOWN, oldest=0)
 _PAYLOAD: Final = attrgetter("payload")
 
@@ -57,7 +59,7 @@ def size_of(batch: DurableBatch) -> int:
 def as_records(batch: DurableBatch) -> DurableBatch:
     """Convert a batch of spans into a batch with one record per message, which every version accepts."""
     records: list[DurableRecord] = []
-    starts = []
+    starts = []  # For each span, this has the index of its first record.
     for span in batch.spans:
         starts.append(len(records))
         numbers = range(span.first, span.first + len(span.payloads))
@@ -66,7 +68,7 @@ def as_records(batch: DurableBatch) -> DurableBatch:
             repeat(span.to_agent),
             repeat(span.priority),
             numbers,
-            chain((span.after,), numbers),
+            chain((span.after,), numbers),  # Each record's ``after`` is the number of the previous one.
             span.senders,
             repeat(span.message_type),
             repeat(span.timestamp),
@@ -229,7 +231,8 @@ def _split_unless_ids_are_consecutive(
 ) -> Iterator[tuple[StoredSpan, int]]:
     """Yield the span whole if its messages have consecutive ids, and otherwise one span per message.
 
-    Messages that were reassigned from another agent may not have consecutive ids.
+    Messages that were reassigned from another agent may not have consecutive ids. A span with earlier delivery attempts
+    is always split, because attempts are counted for each message.
     """
     payloads = span.payloads or []
     span.payload_bytes = sum(map(len, payloads))

@@ -8,6 +8,9 @@ wait for an agent after that.
 An agent is *served* while the inbox delivers to it. A sender *reclaims* work when it asks this node to give it back.
 
 A *sequence* is the messages from one sender to one agent at one priority, and a *span* is a run of consecutive ones.
+A work item's *target* is the capability or queue group that it was sent to, and other messages have none. In this file,
+*workers* are the agents of that target. Until a member has room, the items of a queue group wait in the outbox under a
+made-up agent id, the queue's *address*.
 """
 
 from __future__ import annotations
@@ -98,7 +101,7 @@ class OrphanedWork:
 
             since = self._orphaned_since[sequence] = previously_orphaned.get(sequence, now)
             if has_sender and sequence not in previously_orphaned:
-                # The sender may have reassigned the work already.
+                # The sender may have reassigned the work already. Pause until it says which items still belong here.
                 self._inbox.work.suspend_and_ask([sequence])
             if now - since >= UNATTENDED_S and sequence not in self._moving:
                 self._start_takeover(now, sequence, is_served=is_served, has_sender=has_sender)
@@ -126,6 +129,7 @@ class OrphanedWork:
     def _try_to_suspend(self, now: float, sequence: SequenceKey) -> bool:
         """Suspend a sequence, unless its agent makes progress. Returns whether it was suspended."""
         machine = self._inbox.machine
+        # ``release`` suspends a stalled sequence, and returns the number of its last started message, or else None.
         # Try this even for a closed agent, whose handler may still be running.
         last_started = self._inbox.work.release(now, sequence)
         if last_started is not None:
@@ -196,9 +200,10 @@ class OrphanedWork:
     ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
         """Yield the spans to move now, each with the agents that could handle it."""
         stays_up_to = 0
-        # An item that waits for its next attempt stays with its agent.
+        # An item that waits for its next attempt stays with its agent. ``blocked_after`` returns that item's number,
+        # provided that the attempt is at least ``for_s`` away.
         if is_served:
-            stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
+            stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, for_s=0.0) or 0
         for span, workers in self._movable(sequence, is_served=is_served):
             is_left_to_sender = only_replayed and span.is_reassignable
             if not is_left_to_sender and span.first > stays_up_to:
@@ -264,13 +269,15 @@ class WaitingMessages:
             return self._check_at
         self._check_at = now + WAITING_CHECK_S
         of_inbox = self._inbox.machine.unserved()
+        # ``HELD`` is no agent, but the address of spare copies of events, for queue groups that are not known yet.
         of_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
 
         # Collect what waits for the overdue agents, in memory and in the backlogs of queues.
+        # The search looks at every message, so it is repeated only if these agents or the numbers of spans change.
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
-        if state != self._searched_state:  # The search looks at every message, so an idle node does not repeat it.
+        if state != self._searched_state:
             self._searched_state = state
             self._found = self._find_waiting(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
         waiting = dict(self._found)
@@ -293,6 +300,7 @@ class WaitingMessages:
 
     def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
         """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
+        # Under a policy, this node may lack the right to pass on messages that another node has sent.
         has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
         if self._access.policy is not None and has_foreign_work:
             return ", on this node (unless the policy allows this node to forward such messages)"
@@ -333,6 +341,7 @@ class WaitingMessages:
                 is_member_copy = span.group and not span.target
                 if span.to_agent in unsent and not is_member_copy:
                     waiting.setdefault(span.to_agent, []).append(span)
+        # ``senders`` has one entry per message. ``ended_behind`` counts the messages that have ended out of order.
         return {
             agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_behind for span in spans))
             for agent, spans in waiting.items()

@@ -4,7 +4,11 @@ A ``PeerSubscription`` is the connection to the peer's PUB socket. It has one ``
 When a local agent joins a group and wants its earlier messages, the feed gets a ``RetainedReplay`` for that agent.
 
 Published frames arrive on the SUB socket, which may lose them. Confirmations, acknowledgements and retransmissions use
-the *link*, the reliable connection between two nodes.
+the *link*, the reliable connection between two nodes. A *report* is an acknowledgement that this node sends.
+
+A *topic* is a subscription prefix: all broadcasts, or one group. Its first byte is its kind, such as ``GROUP``. On a
+``CONFLATED`` topic, the publisher may drop messages that newer ones supersede. An *observer*, such as ``zmesh listen``,
+is an agent that skips messages rather than slow a publisher down.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ ASK_AGAIN: Final = Backoff(0.2, 2.0)
 # A node waits up to this long for a peer to confirm the group subscriptions, and then subscribes to broadcasts anyway.
 # The timeout is needed because a peer with too many topics never confirms.
 GROUPS_FIRST_S: Final = 1.0
-# A connection is probed at most this often, which is as long as it takes to time out.
+# A connection is probed at most this often, because a broken connection needs this long to time out.
 PROBE_INTERVAL_S: Final = 5.0
 
 
@@ -111,11 +115,13 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
+        # ``arrivals.socket`` and ``arrivals.link`` describe the last frame that came by each of the two paths.
         self.arrivals = FrameArrivals()
         self.last_frame_at = -inf
         # Until this time, the peer's frames get prompt reports, because the peer has asked for an acknowledgement.
         self.prompt_until = -inf
-        # While this task asks where late subscriptions begin, the peer's confirmations wait in ``postponed``.
+        # The peer may have published since a local agent joined, but before it learned of that. This task asks for the
+        # message number at which each group starts. Meanwhile, the peer's confirmations wait in ``postponed``.
         self.catching_up: asyncio.Task[None] | None = None
         self.postponed: dict[bytes, TopicControl] = {}
         # ``Subscriptions._forget_idle`` scans for idle topics, and saves each one's next message number here.
@@ -337,6 +343,7 @@ class TopicFeed:
         "was_forbidden",
     )
 
+    # ``slow_consumers.py`` asks each source of messages whether stalling it also stalls other nodes.
     serves_other_nodes = False
 
     def __init__(
@@ -397,6 +404,7 @@ class TopicFeed:
             self._full_since = self._clock()
 
     def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+        """Like ``is_held_up``, for the fixed time after which an agent counts as behind."""
         return self.is_held_up(credit, now, BEHIND_S)
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
@@ -406,6 +414,7 @@ class TopicFeed:
         - The agent has had a backlog for half of ``wait_s``.
         - The agent's backlog is at least half as large as that of the average local receiver.
         """
+        # Waived bytes block nobody, because their credit was returned before the agent had handled them.
         backlog_bytes = credit.size - credit.waived_bytes
         is_publisher_blocked = now - self._full_since >= wait_s
         is_backlog_old = now - credit.since >= wait_s / 2
@@ -475,7 +484,7 @@ class RetainedReplays:
             replay.drop(is_closed=is_closed)
 
     def tick(self, now: float) -> float:
-        """Repeat requests that were not answered."""
+        """Repeat requests that were not answered. Returns ``now`` to run again at the next tick, or infinity."""
         for replay in list(self._in_progress):
             self._advance(replay, now)
         return now if self._in_progress else inf
@@ -559,6 +568,7 @@ class RetainedReplay:
             for r in page.records
             if r.number >= self._min_number and may_publish(node_id, group, r.from_agent)
         ]
+        # Decrypt the payloads, and leave out the messages that are refused.
         records = opened_records(self._runtime, self.feed.origin, records)
         wanted = self.machine.receive(self._runtime.clock(), page.last, ReplayPage(page.first, page.until, records))
         if wanted:
@@ -578,6 +588,7 @@ class RetainedReplay:
         """Ask the publisher for the next page of retained messages, if a request is due."""
         wanted = self.machine.handle_timeout(now)
         if wanted is not None:
+            # A request is for the newest ``wanted.last`` messages or, if that is 0, for those from ``wanted.first`` on.
             kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
             control = TopicControl(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
             self._links.link_to_node(self.feed.node_id).add_topic_control(control)

@@ -32,6 +32,7 @@ class PeerClocks:
 
     def compare(self, node_id: str, frame: Frame) -> None:
         """Estimate a peer's skew from a frame's timestamp, and begin or end the incident about it."""
+        # A frame may be sent well after it was stamped. Its age must not count as a difference between the clocks.
         age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
         ahead_ms = frame.timestamp + age_ms - self._runtime.wall_ms()
         if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
@@ -47,7 +48,10 @@ class PeerClocks:
             self._report()
 
     def _probe(self, now: float) -> float:
-        """Send a no-op record to each idle peer with a skew. The acknowledgement brings a new timestamp."""
+        """Send a no-op record to each idle peer with a skew. The acknowledgement brings a new timestamp.
+
+        Returns ``now`` to keep the timer calling this every ``PROBE_S``, or infinity once no skew is left.
+        """
         for node_id in list(self.skews_ms):
             link = self._link_of(node_id)
             if link is None:

@@ -35,6 +35,7 @@ class FunctionOperations:
     def perform(self, request: Request, on_progress: OnProgress | None) -> Awaitable[bytes]:
         if request.op is Op.CALL:
             return self._backend(request, on_progress).call(request.payload)
+        # ``Op.MAP`` is one call of a ``map``. For a stream, its result is a list of items, which must still be encoded.
         if request.op is Op.MAP and not request.is_stream:
             return self._backend(request, on_progress).call_in_map(request.payload)
         return self._perform_and_encode(request, on_progress)
@@ -102,6 +103,6 @@ class FunctionOperations:
         if caller not in access.guests:
             return True
         return any(
-            access.would_admit(runtime.node_id, caller, worker.node_id, worker.agent_id, "")
+            access.would_admit(runtime.node_id, caller, worker.node_id, worker.agent_id, group="")
             for worker in self._functions.catalog.workers(info.name)
         )

@@ -7,6 +7,12 @@ this one.
 A *view* is the list of members, which holds a signed ``Alive`` statement of each. A node's *incarnation* identifies one
 run of its process, and is normally its start time in milliseconds. Of two statements of one node, the one with the
 higher ``order`` is newer. In a *small* view all members observe each other; a larger view is *wide* (see ``view.py``).
+
+A node's *neighbours* are the members with which it exchanges heartbeats. If they miss the heartbeats, they *accuse* the
+node. A *leader*, one of the members that decide the next view, then removes the node unless it *refutes* the
+accusation. ``state.gone`` has all nodes that left or were removed, and ``state.lost`` those that were removed as dead.
+
+A ``Hello`` carries the size of its sender's view. The special size ``WANTS_TO_JOIN`` asks for admission instead.
 """
 
 from __future__ import annotations
@@ -69,7 +75,7 @@ class IncarnationBumper:
         return True
 
     def refused(self, above: int) -> None:
-        """Process an unproved statement that this node's name ended in that incarnation.
+        """Process a peer's refusal of this node: an unproved claim that its name ended in the incarnation ``above``.
 
         It is believed only while this node is alone, and has next to nothing to lose.
         """
@@ -153,7 +159,8 @@ class SelfState:
     def meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
 
-        A node that arrives in a burst of joins is not asked: each of them would make a view of its own, with this node.
+        ``is_in_burst`` means that many nodes are joining at once. They are not asked for admission, because each would
+        then make a separate view of just itself and this node.
         """
         state = self.state
         is_stranger = contact.node_id not in state.view.members
@@ -338,6 +345,7 @@ class SelfState:
         """Sometimes greet a random removed member. Each node does so rarely, but the mesh as a whole often enough."""
         state = self.state
         state.forget_gone()
+        # If all members do this, each lost node gets about two greetings per interval.
         probability = 2.0 * len(state.lost) / len(state.view)
         if not state.lost or self.is_out or state.random.random() >= probability:
             return
@@ -366,6 +374,10 @@ NO_PAUSE: Final = 0
 class HeartbeatSender:
     """Sends heartbeats to the neighbours that expect them, and more often while this node is accused.
 
+    There are two rates. Neighbours on other machines get *fast* beats, and those on this machine less frequent *slow*
+    ones. ``detector.contacts`` lists the receivers of fast beats, and ``detector.all_contacts`` those of both kinds.
+    Neighbours that take turns (see below) are in its ``fast_rotation`` or ``slow_rotation`` instead.
+
     Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
 
     In a wide view, the neighbours take turns, two at a time, and each heartbeat tells its receiver how long the pause
@@ -386,6 +398,7 @@ class HeartbeatSender:
         self._detector = detector
         self._self_state = self_state
         self._rulings = rulings
+        # The first counter numbers all heartbeats, and the second only the slow ones.
         self._number = 0
         self._slow_beats = 0
         self._slowdown = 1.0
@@ -396,6 +409,7 @@ class HeartbeatSender:
         self._slow_due = -FOREVER
         # The last heartbeat that these neighbours got from this node contained loads.
         self._load_readers: dict[str, None] = {}
+        # Each pair has the id and the load of one of this node's busiest agents.
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
 

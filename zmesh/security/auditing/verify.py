@@ -92,6 +92,7 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_checkpoint", str(error)) from None
     try:
+        # ``prove`` checks the signatures of the chain, but neither its dates nor revocations.
         _, verified, _ = prove(signed.certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
         raise ProtocolViolation("forged_checkpoint", f"the signer's certificate is invalid: {refusal}") from None
@@ -160,13 +161,13 @@ def check_log(
     except _ProblemFound as found:
         check.problem = found.problem
     last = check.end.number if check.end else 0
-    signed = log_reset_of(files, mesh_id, authority_public)
-    beginning = str(signed.reset) if signed is not None else ""
+    signed_reset = log_reset_of(files, mesh_id, authority_public)
+    beginning = str(signed_reset.reset) if signed_reset is not None else ""
     return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
 
 
 def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
-    """Archive a damaged log, and begin the new one that ``signed`` names. Blocks.
+    """Archive a damaged log, and begin the new one that the signed decision to reset it names. Blocks.
 
     Raises ``UsageError`` if ``problem`` is None, because an intact log must not be reset, and ``KeystoreError``.
     """
@@ -197,12 +198,12 @@ class _Check:
         # The last entry that was read. The fields after it become those of the ``AuditVerdict``.
         self.end: LogEnd | None = None
         self.first = 0
-        self.signed = 0
+        self.signed = 0  # Countersignatures cover the entries up to this number.
         self.signers: dict[str, None] = {}
         self.problem: AuditProblem | None = None
 
     def read(self, path: Path, data: bytes, box: LineBox) -> None:
-        """Check one file of the log. Files must be passed in order, the oldest first."""
+        """Check one file of the log. Files must be passed in order, the oldest first. ``box`` decrypts the lines."""
         lines = data.split(b"\n")
         # Whatever follows the last line break is an incomplete line.
         torn = lines.pop()
@@ -247,7 +248,7 @@ class _Check:
     def _read_line(self, path: Path, line: bytes) -> None:
         end = self.end
         number = self._next_number
-        if end is None:
+        if end is None:  # This cannot happen, because the file's header has set it.
             return
         try:
             stored = decode_line(line)

@@ -1,7 +1,8 @@
 """Encodes, signs and verifies certificates (docs/spec/04-trust.md).
 
 A certificate binds a node's name to its public keys. Nodes present a *chain*: their own certificate (the *leaf*),
-followed by the certificates of its issuers. The last one is signed by the mesh's root CA.
+followed by the certificates of its issuers. The last one is signed by the mesh's root CA. In this file, a *link* is
+one certificate of a chain. The chain of the node "desk/2" has that of its machine, "desk", at ``machine_index``.
 
 An ``Identity`` is a node's own keys and certificate. ``Verifier`` checks the certificates of others.
 ``StatementSigner`` and ``BroadcastSigner`` sign what other nodes pass on, and check what members have signed.
@@ -159,6 +160,7 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """The encoded certificate chain, leaf first."""
     authority_public: bytes
     """The root CA's public Ed25519 key (32 bytes)."""
+    # The *gate* is the port at which nodes introduce themselves. All members share its key pair.
     gate_public: bytes
     """The public CURVE key of every node's introduction port, in Z85."""
     gate_secret: bytes
@@ -221,7 +223,7 @@ class RevocationList(Protocol):
     """The rulings that make certificates invalid. Thread-safe."""
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
-        """See ``RulingBook.objection``."""
+        """If a ruling excludes a node of this chain, return that node's name and the ruling."""
 
 
 def show_time(at_ms: int) -> str:
@@ -229,9 +231,13 @@ def show_time(at_ms: int) -> str:
 
 
 def why_revoked(name: str, revoked: str, ruling: Ruling) -> str:
-    """Explain to the user why a ruling makes this certificate invalid."""
+    """Explain to the user why a ruling makes the certificate of ``name`` invalid.
+
+    ``revoked`` is the node that the ruling excludes: ``name`` itself, or one of its issuers.
+    """
     when = show_time(ruling.at_ms)
     by = f" on {ruling.by}" if ruling.by else ""
+    # A *release* is a ruling that frees a machine's name for reuse.
     if (release := release_in(ruling)) is not None:
         what = "another machine has its name now" if release.successor else "its certificate is no longer valid"
         return (
@@ -298,6 +304,7 @@ class Verifier:
             return None
         return verified.signing_public if verified.name == name else None
 
+    # The signed durable messages of a short-lived machine may be delivered after its certificate has become invalid.
     def former_key_of(self, name: str, chain: bytes) -> bytes | None:
         """Internal. Like ``signing_key_of`` for an ephemeral machine, whatever the dates and the rulings."""
         try:

@@ -2,7 +2,10 @@
 
 A sentence has the form ``WHO may [not] ACT TARGET``. A policy file lists sentences as examples, which work like unit
 tests, and ``zmesh policy explain`` takes one as a question. This module parses a sentence, evaluates it, and suggests
-the line that would allow a refused act. ``rules.py`` explains parties, actors and grants.
+the line that would allow a refused act.
+
+A *party* is a section of the policy, such as ``[guests]``, which selects its members by node, role or capability. A
+*grant* is one permission of a party, and an *actor* is the node or agent that acts (see ``rules.py``).
 """
 
 from __future__ import annotations
@@ -112,6 +115,7 @@ def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> Po
 def is_named(who: str, policy: Policy) -> bool:
     """Whether the policy has a party with this name, or names this node."""
     # Every node belongs to the party "everyone", so a node that is named has more than one party.
+    # A name with a slash, such as "web/2", is a further node of a machine. A policy names only the machine.
     return who in policy.parties or ("/" not in who and len(policy.parties_of(Actor(who))) > 1)
 
 
@@ -129,8 +133,8 @@ def actor_named(who: str, policy: Policy) -> Actor:
 class PolicyAnswer(Struct, frozen=True):
     """The answer of a policy to a sentence.
 
-    ``grants`` are those that allow it or, if it is a pattern that is not allowed as a whole, a part of it. ``missing``
-    is the line that would allow it, and where it belongs; "" if it is allowed.
+    If the sentence is allowed, ``grants`` has the permission that allows it, and ``missing`` is "". Otherwise,
+    ``grants`` has the permissions that allow a part of it, and ``missing`` says which line to add to which section.
     """
 
     is_allowed: bool
@@ -147,6 +151,7 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     actor = actor_named(sentence.who, policy) if actor is None else actor
     if (grant := policy.find(actor, sentence.act, sentence.target)) is not None:
         return PolicyAnswer(True, (grant,))
+    # No grant covers the whole target, but some may cover a part, as "news.sport" does of "news.>".
     partial_grants = tuple(policy.grants_of(actor, sentence.act, sentence.target))
     # A party that may send to agents can also ask them for any of their capabilities.
     send_grants = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
@@ -156,6 +161,8 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     if offering_parties:
         for grant in send_grants:
             receivers = policy.parties[grant.target]
+            # Two parties *meet* if they list a common node, role or capability. The unnamed party below stands for all
+            # agents with the capability.
             # The grant suffices if its receivers include every agent with the capability. If they only overlap with a
             # party that offers the capability, the grant allows a part of the sentence.
             if receivers.meets(Party("", capabilities=(sentence.target,))) or {receivers} == offering_parties:
@@ -197,6 +204,7 @@ def other_lines_for(policy: Policy, act: Act, target: str) -> str:
     """What other machines must be granted before ``line_for`` has any effect; "" if nothing."""
     if act is Act.ASK and not any(policy.offers_of(target)):
         return f"{line_for(Act.OFFER, target)} for the machines that serve it"
+    # ``has_keeper`` says whether the policy lets any machine store shared state.
     if act in STATE_ACTS and not policy.has_keeper:
         return 'may.read = [">"] and may.write = [">"] for the machines that store shared state'
     return ""
@@ -218,6 +226,7 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
 
 
 def nearest_name(name: str, known: Iterable[str]) -> str:
+    """Return a suggestion to append to an error about a misspelt name, or "" if no known name is similar."""
     from difflib import get_close_matches  # only errors need it
 
     close = get_close_matches(name, list(known), n=1)
@@ -230,6 +239,7 @@ _OTHER_WILDCARDS: Final = {"#": ">", "**": ">", "+": "*"}
 
 def target_problem(act: Act, target: str) -> str:
     """Explain why a name or pattern is no valid target for this act. Returns "" if it is valid."""
+    # ``words_of`` alternates between words and separators.
     words = words_of(act, target)[::2]
     if act in GROUP_ACTS and target.startswith("#"):
         return f"write the group's name without '#': {target[1:] or '>'!r}"

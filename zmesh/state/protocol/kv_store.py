@@ -44,7 +44,7 @@ MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
 MAX_EXPIRED: Final = 1024
 
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-Counted = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+PositiveNumber = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 _Key = Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS)]
 _Prefix = Annotated[str, Meta(max_length=KEY_CHARACTERS)]
 _Value = Annotated[bytes, Meta(max_length=VALUE_BYTES)]
@@ -114,7 +114,7 @@ class AgeRange(Range, frozen=True):
     """
 
     count: Annotated[int, Meta(ge=0, le=RANGE_LIMIT)] = 0  # With 0, this is a plain ``Range``.
-    created_by: Number = 0  # With 0, the oldest keys are read.
+    created_by: Number = 0  # Only keys created up to this revision are read. With 0, the oldest keys are read.
 
     def select(self, items: Iterable[KeyValue]) -> list[KeyValue]:
         """Choose the requested keys from those with the prefix. The oldest, or the youngest, comes first."""
@@ -161,8 +161,8 @@ class SessionCommand(Struct, array_like=True, frozen=True, gc=False, tag=4):
     """
 
     lease: Number
-    sequence: Counted
-    answered: Counted
+    sequence: PositiveNumber
+    answered: PositiveNumber
     command: Txn | GrantLease | RevokeLease
 
 
@@ -208,7 +208,7 @@ class TxnDone(Struct, array_like=True, frozen=True, gc=False, tag=0):
 class LeaseGranted(Struct, array_like=True, frozen=True, gc=False, tag=1):
     """A lease began. Leases are numbered from 1, and no number is used twice."""
 
-    lease: Counted
+    lease: PositiveNumber
 
 
 class LeasesEnded(Struct, array_like=True, frozen=True, gc=False, tag=2):
@@ -268,6 +268,7 @@ class KeyValueStore:
 
     def apply(self, index: int, command: Command) -> Result:
         """Apply the log's entry ``index``. The same log gives the same answers on every replica."""
+        # ``check(False, ...)`` raises. The ``if`` avoids formatting its message for every entry.
         if index <= self.applied:
             check(False, f"Raft log entry {index} was applied out of order, after entry {self.applied}")
         self.applied = index
@@ -347,7 +348,7 @@ class KeyValueStore:
         self._items.restore(items)
 
     def adopt(self, piece: Piece) -> None:
-        """Take over a piece's references to large values, for the keys and answers that have not changed since."""
+        """Replace large values by the references in a piece of a snapshot, unless they have changed since then."""
         for answer in piece.answers:
             lease = self._leases.get(answer.lease)
             if lease is not None and answer.sequence in lease.answers:
@@ -559,6 +560,7 @@ class Items:
         if to_lease:
             self.attached.setdefault(to_lease, {})[key] = None
             self.unused_leases.discard(to_lease)
+            # Keys with the reserved prefix belong to zmesh, and all others to users.
             if not key.startswith(RESERVED_KEYS):
                 self.key_leases.add(to_lease)
 
@@ -568,7 +570,7 @@ class Items:
             return self._find_all(read, room)
         item = self.current.get(read.key)
         if item is None:
-            return ReadResult((), False), room
+            return ReadResult((), more=False), room
         left = room - _item_size(item)
         if left < 0:
             return ReadResult((), more=True), room
@@ -582,10 +584,10 @@ class Items:
         for item in items:
             size = _item_size(item)
             if size > room or len(found) >= read.limit:
-                return ReadResult(tuple(found), True), room
+                return ReadResult(tuple(found), more=True), room
             found.append(item)
             room -= size
-        return ReadResult(tuple(found), False), room
+        return ReadResult(tuple(found), more=False), room
 
     def _select_by_age(self, read: AgeRange, items: Iterable[KeyValue]) -> list[KeyValue]:
         if read.after:
@@ -890,14 +892,14 @@ class StoreSnapshot(Struct, frozen=True):
         for part, entries in zip(parts, whole, strict=True):
             for entry in entries:
                 if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
-                    yield self._piece(number, False, parts)
+                    yield self._piece(number, is_last=False, parts=parts)
                     size = 0
                     count = 0
                     number += 1
                 part.append(entry)
                 size += _size(entry)
                 count += 1
-        yield self._piece(number, True, parts)
+        yield self._piece(number, is_last=True, parts=parts)
 
     def _piece(self, number: int, is_last: bool, parts: tuple[list[Any], ...]) -> Piece:
         """Move the entries of ``parts`` into a piece."""

@@ -125,6 +125,8 @@ class ReplicaHost:
         """Create a host without replicas.
 
         Args:
+            placement: Knows which nodes are up, and which of them runs each replica.
+            quorum_monitor: Knows which members are up. Its ``known`` lists the voters, as far as this node has heard.
             has_met: Returns whether this node has met the other nodes since its start.
             changed: Is called when a replica has started or stopped.
             responds: Pings a node's event loop.
@@ -282,6 +284,7 @@ class ReplicaHost:
             return None
         if not self._may_host(placement.nodes[self._own], name):
             return None
+        # The marker records that this machine has created a group, even if the replica's files are gone.
         was_founded = storage.exists() or storage.read_founder_marker()
         return None if was_founded else self.take(name)
 
@@ -331,6 +334,7 @@ class ReplicaHost:
                 self._resume(name)
         self._report_locks(now)
 
+        # ``names`` lacks the replicas that are locked but not open. ``_reopen`` retries those that have files.
         has_unopened = len(self.names) < len(self.hosted)
         is_opening = has_unopened and any(name in self._stored for name in self.hosted)
         may_need_more_replicas = bool(free) and not has_leader
@@ -413,6 +417,7 @@ class ReplicaHost:
         return [record for record in others if self._may_host(record, name)]
 
     def _better_hosts(self, own: NodeRecord, name: str) -> list[str]:
+        """Return the nodes that should run the replica rather than this one. A lower rank is better."""
         placement = self.placement
         rank = placement.rank(own, name)
         return [record.node_id for record in self._other_hosts(name) if placement.rank(record, name) < rank]
@@ -439,7 +444,10 @@ class ReplicaHost:
                     self._offer(now, hosted, host)
 
     def _must_release(self, hosted: HostedReplica, own: NodeRecord, *, is_needed: bool) -> bool:
-        """Whether this node must stop running a replica that it has taken over from another node."""
+        """Whether this node must stop running a replica that it has taken over from another node.
+
+        A replica of another Raft group is also added to ``_foreign``.
+        """
         name = hosted.name
         if name == self._own:
             return False
@@ -456,9 +464,7 @@ class ReplicaHost:
         # A new policy can forbid this machine to store state. The machine's replica must still keep running, because
         # the Raft group may need its vote and its log to move the store to other machines.
         must_keep = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
-        if is_surplus:
-            return True
-        return not must_keep and not self._may_host(own, name)
+        return is_surplus or (not must_keep and not self._may_host(own, name))
 
     def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
         """Start handing a replica over to the node ``host``. Repeated attempts use exponential backoff."""
@@ -581,6 +587,8 @@ class ReplicaHost:
         A replica normally has the same name as its node, so the payload needs no addresses. If either replica has moved
         to another node, the payload is wrapped in a ``MemberMessage`` that names both replicas. Wrapped messages are
         not sent to older zmesh releases, which cannot read them.
+
+        ``stream`` selects one of the channel's queues to the other node. The queues take turns.
         """
         if receiver in self.hosted:
             self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))

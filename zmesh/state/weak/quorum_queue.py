@@ -1,4 +1,7 @@
-"""Limits the QUORUM operations in flight, so that a burst waits at its source instead of timing out."""
+"""Limits the QUORUM operations in flight, so that a burst waits at its source instead of timing out.
+
+A QUORUM operation is a read or write of the weak store that waits for a majority of its key's replicas.
+"""
 
 from __future__ import annotations
 

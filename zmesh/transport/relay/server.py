@@ -56,6 +56,7 @@ class RelayLimits(Struct, frozen=True):
     # Each handshake takes about 0.3 ms.
     handshakes_per_s: int = 1000
     handshake_s: float = 5.0
+    # A relayed node has this long to answer a call.
     answer_s: float = 5.0
     # A tunnel is closed after this time without a ping.
     silence_s: float = 30.0
@@ -94,6 +95,7 @@ class RelayServer:
         """``name_of`` returns the name of the node that is admitted with a key (Z85) now, or ""."""
         self._keys = keys
         self._name_of = name_of
+        # ``Pipes`` counts and closes pipes by *owner*. A pipe's owners are its ``_RelayedNode`` and both nodes' names.
         self._pipes = pipes
         self._tasks = tasks
         self._incidents = incidents
@@ -121,7 +123,10 @@ class RelayServer:
     async def call_node(
         self, caller: str, name: bytes, incarnation: int, port: int
     ) -> tuple[socket.socket, _RelayedNode]:
-        """Have a relayed node open a connection that leads to one of its ports. Raises ``OSError``."""
+        """Have a relayed node open a connection that leads to one of its ports. Raises ``OSError``.
+
+        ``caller`` is the calling node's name, whereas ``name`` is the ``name_hash`` of the relayed node.
+        """
         relayed = self._relayed_nodes.get((name, incarnation))
         if relayed is None:
             raise RelayRefused(Reply.ABSENT)
@@ -223,6 +228,7 @@ class RelayServer:
     async def _grant(self, connection: socket.socket, key: bytes, request: RelayRequest) -> None:
         """Serve an authenticated connection as a tunnel, a call, or an answer. Raises ``RelayRefused``."""
         node_id = self._admitted_name(key)
+        # ``request.number`` is the relayed node's incarnation, except in an answer, where it is the call's number.
         if request.purpose is RelayPurpose.TUNNEL:
             await self._serve_tunnel(connection, key, request.number)
         elif request.purpose is RelayPurpose.CALL:
@@ -255,6 +261,7 @@ class RelayServer:
                 async with asyncio.timeout(self._limits.silence_s):
                     if await receive_exactly(tunnel, len(PING)) != PING:
                         break
+                # The reply to a ping tells the node whether the relay is forwarding any call to it.
                 kind = SignalKind.BUSY if relayed in self._pipes.of_owner else SignalKind.IDLE
                 send_now(tunnel, encode_signal(RelaySignal(kind)))
             raise ConnectionAbortedError

@@ -26,7 +26,7 @@ class JobFilter(NamedTuple):
     id_prefix: str = ""
 
     def checked(self) -> JobFilter:
-        """The same filter in plain types. Raises ``UsageError``."""
+        """Return a validated copy, with a real ``JobState`` and with times in UTC. Raises ``UsageError``."""
         if self.state is not None and self.state not in tuple(JobState):
             raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {self.state!r:.60}")
         owner = "" if self.owner is None else self.owner
@@ -44,6 +44,7 @@ class JobFilter(NamedTuple):
         )
 
     def includes_time(self, time_ms: int) -> bool:
+        """Whether a job that was spawned at ``time_ms`` matches ``since`` and ``until``."""
         if self.since is not None and time_ms / 1000 < self.since.timestamp():
             return False
         return self.until is None or time_ms / 1000 < self.until.timestamp()

@@ -3,6 +3,10 @@
 A job's history has a *storage format*. Formats 3 and 4 record only successful results, each under the call's *legacy
 name*. Format 5 adds failures and the order of outcomes, and format 6 also records which task made each call. A new
 result is stored under an *alias*, which is the legacy name whenever possible, so that older workers still find it.
+
+Both a call's *name* (``Entry.name``, empty before format 5) and its legacy name identify it across attempts. Its *key*
+in the store is its alias with a prefix. A *title* (``Entry.step.name``) is the readable name that all calls of a step
+share. A *scope* identifies the step within which a call was made, and is "" for the job's own function.
 """
 
 from __future__ import annotations
@@ -29,10 +33,12 @@ FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
 
 
 def needs_format_5(entry: Entry) -> bool:
+    """Whether the entry has an outcome that older formats cannot replay, such as a failure."""
     return entry.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
 
 
 def needs_format_6(entry: Entry) -> bool:
+    """Whether the entry records a step's changes to its arguments, or a kind of operation that is new in format 6."""
     return bool(entry.changes) or entry.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
 
@@ -66,8 +72,9 @@ class LegacyResults:
         alias = key.removeprefix(JOB_STEP)
         # A leading dot marks a nested step. The key does not name the enclosing step, so "." stands in for it.
         scope = "." if alias.startswith(".") else ""
-        # These formats have no turns, so order the entries by their end times. Make the numbers negative, so that they
-        # sort before all entries of storage format 5 or later.
+        # Newer entries are ordered by *turn*, the number of the batch in which their outcome was stored. These formats
+        # have no turns, so use the end time instead. Subtracting the highest possible turn makes the numbers negative,
+        # so that they sort before all entries of storage format 5 or later.
         max_turn, _ = NEVER
         position = entry.step.ended_ms - max_turn, revision
         self._by_key[key] = msgspec.structs.replace(
@@ -100,8 +107,9 @@ class LegacyScope:
     def __init__(
         self, scope: str, entries: Sequence[Entry], results: LegacyResults, prefix: str, stored_keys: Container[str]
     ) -> None:
-        # Only format 6 records which task made each call. If the job or step began in an earlier format, identical
-        # calls are told apart by their order instead.
+        """``stored_keys`` has the job's keys in the Raft store, each of which begins with ``prefix``."""
+        # Only format 6 records a call's *origin*, the task that made it. Older entries have an ``occurrence`` of 0.
+        # If the job or step began in an earlier format, identical calls are told apart by their order instead.
         self.has_origins = not results.has_any and all(entry.occurrence for entry in entries if entry.alias)
         self._scope = scope
         self._results = results

@@ -1,4 +1,9 @@
-"""``ClaimRequest``: the transaction by which a worker takes one job."""
+"""``ClaimRequest``: the transaction by which a worker takes one job.
+
+An unfinished job has its record under two keys of the Raft store: the *open key*, which is its entry in the queue, and
+the status key. A job that is cancelled after it has started stays in the queue. A worker then claims it for a
+*cleanup*, which lets the job's function handle the cancellation.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put,
 POISON_CRASHES: Final = 2
 # One poison candidate keeps the next one waiting for at most this time.
 MAX_ISOLATION_S: Final = 30.0
+# The status of a waiting poison candidate shows this text.
 WAITS_AS_SUSPECT: Final = (
     "the job is waiting for its turn after repeated crashes of its worker: it may have caused them, and a node starts "
     f"one such job at a time, or one every {MAX_ISOLATION_S:g} s. Add workers to resume them sooner"
@@ -52,8 +58,10 @@ class ClaimRequest:
         """Prepare the claim.
 
         ``worker`` is this worker's name, ``lease`` is the lease of its registration, and ``workers`` has the names of
-        all registered workers. ``limits`` comes from ``HeldLimits.acquire``. ``isolation`` is the lock that a poison
-        candidate holds while it runs.
+        all registered workers. ``isolation`` is the lock that a poison candidate holds while it runs.
+
+        ``limits`` has the conditions and writes that acquire the function's limits, such as its concurrency per key
+        (see ``HeldLimits.acquire``). They become part of the claim's transaction.
         """
         # This is the revision of the job's entry in the queue (its open key): first as offered, and then as claimed.
         self.revision = offer.revision
@@ -145,14 +153,16 @@ class ClaimRequest:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
         record = self._queued
         if record.state is JobState.CANCELLED:
+            # Count a crash in advance. A cleanup that finishes leaves the queue, and the count then no longer matters.
             return replace(record, worker=self._worker, starts=record.starts + 1, crashes=record.crashes + 1)
 
         # A job that still names a worker has lost it. That counts as a crash, unless the job was only waiting.
         if record.worker:
             status = await retry_until_available(self._strong.value, self._keys.status + self._job_id, STORE_TIMEOUT_S)
-            stored = None if status is None else read_record(status.value)
-            last = stored or record
+            status_record = None if status is None else read_record(status.value)
+            last = status_record or record
             crashes = last.crashes if last.is_suspended else last.crashes + 1
+            # A job's id can be reused, but its uid cannot. A status with another uid belongs to a different job.
             record = replace(last if last.uid == record.uid else record, crashes=crashes)
             if record.crashes >= POISON_CRASHES and not last.is_suspended:
                 await self._isolate_poison_candidate()
@@ -160,7 +170,7 @@ class ClaimRequest:
             self._attempt_writes = await self._store.interrupted_attempt_writes(record)
 
         now_ms = self._store.runtime.wall_ms()
-        # Forget which workers have declined the job, if it has made progress since then.
+        # A worker *declines* a job that its code cannot run. Forget those workers if the job has made progress since.
         declined_by = record.declined_by if record.is_declined else ()
         # After too many crashes, the job is only claimed to be marked as failed.
         will_start = record.crashes < self._context.max_crashes
@@ -184,6 +194,7 @@ class ClaimRequest:
 
     async def _isolate_poison_candidate(self) -> None:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
+        # Show the reason in the job's status until this task ends. The fallback only satisfies the type checker.
         job_task = asyncio.current_task() or self._loop.create_future()
         self._store.explain_wait(self._job_id, WAITS_AS_SUSPECT, until=job_task)
         # A job that need not wait keeps its slot, which a job with a lower priority would otherwise take.
@@ -209,6 +220,7 @@ class ClaimRequest:
 
     async def read_data(self) -> Sequence[KeyValue]:
         """The arguments and the history of the claimed job. Usually the transaction has already returned them."""
+        # A large value is stored in chunks, and its key has only a reference. ``load_all`` fetches such values.
         if self._data is not None and not self._data.more:
             return await load_all(self._strong, self._data.items)
         data, _ = await retry_until_available(self._strong.items, self._keys.data(self._queued), STORE_TIMEOUT_S)

@@ -107,6 +107,8 @@ class DeferredMessages:
         """Keep a message until a member has room. Raises ``MailboxFull`` if too many are kept."""
         key = message.queue, message.options.priority
         topic, name = message.queue
+        # ``CycleLimiter`` limits what handlers send to themselves. At its limit, this waits for the backlog to shrink,
+        # and raises if that would be a deadlock.
         await self._cycles.admit(
             mailbox,
             f"the queue group {name!r} of {topic!r}",
@@ -131,10 +133,10 @@ class DeferredMessages:
         return bool(members) and all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
 
     async def wait_behind(self, message: QueuedMessage) -> None:
-        """Wait until the deferred messages are sent, unless the queue group is unreachable.
+        """Wait until the deferred messages are sent.
 
-        There is one exception. If an unreachable member's mailbox was full, that member was slowing the publisher down,
-        and the unchecked publisher would overrun the buffer. The publisher then waits up to ``MAX_OUTAGE_S`` for a
+        If the queue group is unreachable, this normally returns at once. But if a member's mailbox was full, the
+        publisher is faster than that member, and would overrun the buffer. It then waits up to ``MAX_OUTAGE_S`` for a
         member to return.
         """
         queue = message.queue
@@ -179,9 +181,12 @@ class DeferredMessages:
     def _append_deferred(self, message: QueuedMessage) -> None:
         key = message.queue, message.options.priority
         if key not in self._deferred:
-            self._sender.models.clear()  # The fast path would overtake the deferred messages.
+            # The sender's fast path builds new messages from these templates, and would overtake the deferred ones.
+            self._sender.models.clear()
+            # ``OVERDRAWN`` lets a handler and its tasks send one message without credit. This task must not inherit
+            # that.
             context = copy_context()
-            context.run(OVERDRAWN.set, None)  # Unlike a handler, the task must wait for credit.
+            context.run(OVERDRAWN.set, None)
             task = context.run(self._runtime.tasks.spawn, self._send_deferred(key))
             self._deferred[key] = DeferredQueue(task, deque())
         self._deferred[key].append(message)

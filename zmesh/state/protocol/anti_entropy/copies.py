@@ -1,5 +1,12 @@
 """The data of anti-entropy: the copies of shards on this node, and what it knows about those on other nodes.
 
+The weak store divides its keys into *shards*, and *anti-entropy* repairs the differences between a shard's copies. A
+*replica* is a copy that a node must keep. An *observer* is a copy that a node keeps only because it uses the shard. An
+observer may name the part that it needs, its *scope*, and then gets only that part, a *projection*.
+
+Despite its name, a *replica id* identifies any writer, also an observer. ``context.vector`` has one counter for each
+writer, and ``context.cloud`` has the ranges of writes that arrived after a gap.
+
 A copy's *context* is the set of writes that it has seen. Two nodes compare their copies by exchanging *digests*, which
 have the context and a hash of the items. If the copies may differ, one node downloads a *listing* of the other's items,
 in pages. Comparisons take place in *rounds*, every two seconds. An *epoch* numbers the agreed placement of shards on
@@ -35,10 +42,10 @@ PAGE_TIMEOUT_S: Final = 5.0
 # An observer that gets only some changes compares less often: it skips one round per this many writers of the shard.
 WRITERS_PER_ROUND: Final = 4
 
-# An observer of a projection compares at most once in this many rounds, if its context has at most ``FEW_SPANS`` gaps.
+# An observer of a projection compares at most once in this many rounds, if its context has at most ``FEW_GAPS`` gaps.
 # More gaps would make each commit slower.
 PROJECTION_ROUNDS: Final = 15
-FEW_SPANS: Final = 100
+FEW_GAPS: Final = 100
 # A request counts as lost after this time, because a node before version 0.8 may drop it without saying so.
 LOST_AFTER_S: Final = 60.0
 
@@ -57,6 +64,7 @@ class AntiEntropySettings(Struct, frozen=True):
     few_writers: int = 8
     # Up to this many observers get each change at once. More observers get batches.
     few_readers: int = 8
+    # With more writers than this, a context is stored or sent only where it has changed.
     many_writers: int = MANY_WRITERS
 
 
@@ -101,7 +109,8 @@ class Download(Struct):
     scope: ShardScope | None = None
     requested_at: float = 0.0
     is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
-    # The copy had this hash when the page was requested. The page repeats it, which identifies outdated pages.
+    # The hash over all items (``hashes.total()``) had this value when the page was requested. The page repeats it,
+    # which identifies outdated pages.
     total: int = 0
     # The context of the first page is kept here, and joined once all pages have arrived.
     context: CausalContext | None = None
@@ -226,6 +235,8 @@ class ShardCopy(Struct):
         reads_some_keys = bool(self.interests)
         if reads_some_keys and is_cheap:
             return None
+        # Always ask for the removals of this node's own items. If a counter were deleted without this node's knowledge,
+        # its next addition would restore its old total.
         return self.interests | {interest_in_removals(self.shard.replica_id)}
 
     def scope(self, *more_writers: str) -> ShardScope | None:
@@ -269,7 +280,7 @@ class ShardCopy(Struct):
         if not is_filtered or self.is_behind or self.home not in self.synchronised:
             return False
         context = self.shard.context
-        has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_SPANS
+        has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_GAPS
         min_rounds = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
         interval_rounds = max(min_rounds, 1 + len(context.vector) // WRITERS_PER_ROUND)
         return round_number % interval_rounds != 0
@@ -323,6 +334,7 @@ class ShardCopy(Struct):
         if self.is_replica or self.is_used(now):
             return True
         are_replicas_agreed = epoch and self.placed_on
+        # A shard is *clean* once all its changes are committed.
         if not are_replicas_agreed or not self.shard.is_clean:
             return True
         return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
@@ -357,6 +369,7 @@ class ShardCopy(Struct):
         A node that writes under a replica id must have all writes of that id: others rely on that
         (``state/protocol/crdt.py``).
         """
+        # The context *ends with* a dot if it has that write and all earlier ones of its writer, but no later one.
         last = next(filter(self.shard.committed_context.ends_with, self.free_replica_ids), None)
         if last is not None:
             self.free_replica_ids.remove(last)
