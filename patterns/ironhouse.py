@@ -110,7 +110,7 @@ class Certificate:
     def client_options(self, server: bytes | str) -> Options:
         """Return client socket options for connecting to the server whose public key is ``server``."""
         return {
-            int(zmq.CURVE_SERVERKEY): _key(server),
+            int(zmq.CURVE_SERVERKEY): _checked_public_key(server),
             int(zmq.CURVE_PUBLICKEY): self.public,
             int(zmq.CURVE_SECRETKEY): self.secret,
         }
@@ -141,7 +141,7 @@ class Certificate:
         }
 
 
-def _key(public: bytes | str) -> bytes:
+def _checked_public_key(public: bytes | str) -> bytes:
     if not isinstance(public, bytes | str):
         raise UsageError(f"a public key must be bytes or str, not {type(public).__name__}: pass certificate.public")
     key = public.encode() if isinstance(public, str) else public
@@ -222,7 +222,7 @@ class AllowedKeys:
         self._removed: set[bytes] = set()
         self._is_unreadable = False
         if isinstance(allowed, Mapping):
-            self._amended = {_key(public): name for public, name in allowed.items()}
+            self._amended = {_checked_public_key(public): name for public, name in allowed.items()}
         else:
             self._names = Certificate.load_allowed(allowed)
             self._directory = path_of(allowed).absolute()
@@ -256,6 +256,7 @@ class AllowedKeys:
             mtime_ns = self._directory.stat().st_mtime_ns
             files = {name: self._read(self._directory / name) for name in sorted(os.listdir(self._directory))}
         except (FileNotFoundError, NotADirectoryError):
+            # A missing directory allows no keys. Treat it as just changed, so that the next lookup scans again.
             mtime_ns = time.time_ns()
             files = {}
         except OSError as error:  # A transient error, such as EMFILE, must not disconnect every client.
@@ -278,23 +279,25 @@ class AllowedKeys:
             status = file.stat()
         except OSError:
             return None, None
-        version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        fingerprint = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         known = self._files.get(file.name)
         if known is not None:
-            known_version, _ = known
-            if known_version == version:
+            known_fingerprint, _ = known
+            if known_fingerprint == fingerprint:
                 return known
         if file.name.endswith("_secret") or not file.is_file() or not _is_certificate(file):
-            return version, None
+            return fingerprint, None
         try:
-            return version, zmq.auth.load_certificate(file)[0]
+            return fingerprint, zmq.auth.load_certificate(file)[0]
         except (OSError, ValueError) as error:
+            # Running out of file descriptors is no fault of this file. ``_scan`` then keeps the previous keys.
             if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
                 raise
             logger.warning("%r admits nobody, because it cannot be read as a certificate: %s", str(file), error)
-            return version, None
+            return fingerprint, None
 
 
+# The blocking and the async authenticator share this base, which runs a ``ZapMachine`` in a thread.
 class _IronhouseDoor:
     def __init__(
         self, context: Context, allowed: Mapping[bytes, str] | str | Path, *, decide: Decide | None = None
@@ -309,11 +312,11 @@ class _IronhouseDoor:
 
     def allow(self, public: bytes | str, name: str) -> None:
         """Admit the client with this public key under ``name``, overriding the key directory."""
-        self._keys.amend(_key(public), name)
+        self._keys.amend(_checked_public_key(public), name)
 
     def deny(self, public: bytes | str) -> None:
         """Reject new connections with this public key, overriding the key directory. Open connections remain."""
-        self._keys.amend(_key(public), None)
+        self._keys.amend(_checked_public_key(public), None)
 
     def refusals(self) -> list[RefusedConnection]:
         """The last 100 connections that were refused."""
@@ -409,7 +412,8 @@ class ZapMachine(PatternMachine[None]):
 
     def __init__(self, allowed: Mapping[bytes, str] | AllowedKeys, decide: Decide | None = None) -> None:
         self._allowed = allowed
-        self.addresses: dict[bytes, set[str]] = {}  # Maps each allowed key to the addresses it has used.
+        # This maps each allowed key to the addresses that it has used, which are disconnected if its file is removed.
+        self.addresses: dict[bytes, set[str]] = {}
         self._decide = decide
         self.accepted = 0
         self.refusals: deque[RefusedConnection] = deque(maxlen=MAX_REFUSALS)

@@ -92,7 +92,7 @@ class StoreProcess:
         self._network = network
         self._report = report
         self._writer: asyncio.StreamWriter | None = None
-        self._following: asyncio.Task[int] | None = None  # This task ends with the store node's process.
+        self._child_task: asyncio.Task[int] | None = None  # This task ends with the store node's process.
         # The store node's process id is 0 until the launcher has reported it.
         self._pid = 0
         self._backoff_s = CHECK_S
@@ -134,7 +134,8 @@ class StoreProcess:
         """Whether other machines could probably connect to a store node on this machine.
 
         The store node needs additional ports. If the user has configured a fixed port or an advertised address for this
-        node, a firewall or a NAT probably blocks additional ports.
+        node, a firewall or a NAT probably blocks additional ports. That does not matter if no other machine has ever
+        joined the mesh (``is_alone``).
         """
         config = self._network.config
         _, port = parse_listen(config.listen)
@@ -177,10 +178,10 @@ class StoreProcess:
         )
 
     async def _run_child(self) -> None:
-        self._following = asyncio.ensure_future(self._launch_and_follow())
+        self._child_task = asyncio.ensure_future(self._launch_and_follow())
         try:
             # The store node outlasts the cancellation of ``run``, until ``close``.
-            code = await asyncio.shield(self._following)
+            code = await asyncio.shield(self._child_task)
         except OSError as error:
             _log.warning("cannot start %s, so this process keeps running the Raft replica: %s", self._name, error)
             return
@@ -197,6 +198,7 @@ class StoreProcess:
             with theirs:
                 ours.sendall(pickle.dumps(self._child_config()))
                 launcher = _launch(theirs)
+            # Reap the launcher's original process, which exits as soon as it has forked.
             await asyncio.shield(in_thread(launcher.wait))
             reader, self._writer = await asyncio.open_unix_connection(sock=ours)
             return await self._follow(reader)
@@ -222,20 +224,22 @@ class StoreProcess:
 
     async def close(self) -> None:
         """Stop the store node. Call this after the parent has left the mesh, because leaving uses the Raft store."""
-        if self._following is None:
+        if self._child_task is None:
             return
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(STOP)
-            await asyncio.wait([self._following], timeout=STOP_S)
+            await asyncio.wait([self._child_task], timeout=STOP_S)
         if self._pid:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._pid, signal.SIGKILL)
-            await asyncio.wait([self._following], timeout=STOP_S)
-        await cancelled(self._following)
+            await asyncio.wait([self._child_task], timeout=STOP_S)
+        # Cancel the task if it is still running, and wait for its end.
+        await cancelled(self._child_task)
 
 
 def _launch(channel: socket.socket) -> subprocess.Popen[bytes]:
     """Start the store node with ``channel`` as its standard input and output. The returned process exits at once."""
+    # Only the parent may report the service's state to systemd, which listens at ``NOTIFY_SOCKET``.
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     command = [sys.executable, "-P", "-S", "-c", LAUNCHER, sys.executable, "-c", PROGRAM, *sys.path]
     return subprocess.Popen(command, stdin=channel.fileno(), stdout=channel.fileno(), env=environment)
@@ -286,6 +290,7 @@ def _wait_for_parent(stop: Callable[[], object]) -> None:
 
 async def _forward_incidents(network: AgentNetwork) -> None:
     async for incident in network.incidents():
+        # Every node notices for itself that the Raft store is unavailable, so that incident is not forwarded.
         if incident.kind.startswith(FORWARDED) and incident.kind != zmesh.IncidentKind.STRONG_STORE_ABSENT:
             with contextlib.suppress(OSError):  # The parent may be shutting down.
                 os.write(sys.stdout.fileno(), msgspec.json.encode(incident) + b"\n")

@@ -2,7 +2,13 @@
 
 There are two kinds of peers. A ``HubPeer`` opens a *session* with HELLO, which gives it flow control and survives a
 reconnect (see ``session.py``). A *bare DEALER* is any plain ZeroMQ socket: it joins with its first message, and its
-frames pass unchanged. ``TwoWayMachine`` documents the methods that the handles call.
+frames pass unchanged.
+
+The heartbeats of a session carry two *counters*: the messages received, and the bytes that the user has read. The first
+*confirms* messages, so that their sender can forget them. The second gives the sender credit for more.
+
+The user's hub object calls the methods from ``present`` to ``leave``, most of which ``TwoWayMachine`` documents. The
+socket's driver calls the other public methods.
 """
 
 from __future__ import annotations
@@ -65,7 +71,8 @@ class HubMember:
         self.is_bare = peer_id is None
         self.heard_at = now
         self.is_silent = False
-        # A closed connection sets this time. Until then, its last messages are read, and the peer may return.
+        # Once its connection has closed, the peer is removed at this time, unless it reconnects. Its last messages are
+        # still read until then. The value is None while the peer is connected.
         self.leaves_at: float | None = None
 
     def transmit(self, *messages: Frames) -> list[Effect[None]]:
@@ -111,6 +118,7 @@ class HubMachine(TwoWayMachine):
         return all(name in self._by_name and not self._by_name[name].is_silent for name in names)
 
     def accept(self, name: str, body: Frames) -> Frames:
+        """Take the user's message to a peer. Returns the frames to send, or none while the peer is disconnected."""
         if not isinstance(name, str):
             raise UsageError(f"the first argument must be the peer's name as a string, not {type(name).__name__}")
         member = self._by_name.get(name)
@@ -140,6 +148,7 @@ class HubMachine(TwoWayMachine):
         return f"the message was not sent, because {name!r} has not read the earlier ones"
 
     def grant(self, now: float, mark: ReadMark) -> Effects:
+        """Give a peer credit for the messages that the user has read, up to ``mark``."""
         mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
         member = self._by_name.get(mark.session.name)
         return () if member is None or member.is_bare else member.heartbeat()
@@ -170,7 +179,8 @@ class HubMachine(TwoWayMachine):
         if member is None:
             return self._receive_first(now, frames)
         session = member.session
-        # If this routing id now belongs to another key, the message is from a new connection.
+        # ``name_of_caller`` returns the name of the key that the sender has authenticated with. If this routing id now
+        # belongs to another key, the message is from a new connection.
         if self._authenticates and name_of_caller(frames[0]) != session.name:
             self._remove(member, "its connection has ended")
             return self._receive_first(now, frames)
@@ -180,6 +190,7 @@ class HubMachine(TwoWayMachine):
         if member.is_bare:
             return self._receive_bare(now, member, frames[1:])
         first = frames[1]
+        # An INLINE command has the user's only frame appended to it, whereas DATA is followed by separate frames.
         if first[:COMMAND_BYTES] == INLINE:
             frame = first[COMMAND_BYTES:]
             return self._deliver(now, session, [frame], len(frame) + MESSAGE_OVERHEAD_BYTES)
@@ -301,6 +312,7 @@ class HubMachine(TwoWayMachine):
             member.leaves_at = now + self._pulse.silence_s
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
+        """Handle a message that ZeroMQ has refused, because the peer is disconnected or its queue is full."""
         routing_id, *body = frames
         member = self._by_routing_id.get(routing_id)
         if member is None:
@@ -315,9 +327,11 @@ class HubMachine(TwoWayMachine):
         return ()
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        """Ask the driver to call ``progress`` for any peer that has a large message in transit."""
         return dict.fromkeys(self._by_routing_id, True)
 
     def progress(self, now: float, progress: Progress) -> None:
+        """Count a large message that is still in transit as a sign of life."""
         member = self._by_routing_id.get(progress.peer)
         if member is not None:
             member.heard_at = now

@@ -45,7 +45,7 @@ def check_counts(**given: int) -> None:
 
 
 def is_number(value: object, below: float) -> bool:
-    """Whether ``value`` is an integer with ``0 <= value < below``."""
+    """Whether ``value`` is valid as a count or an index: an integer, never a float, with ``0 <= value < below``."""
     return isinstance(value, int) and 0 <= value < below
 
 
@@ -88,7 +88,10 @@ def topics_of(given: object) -> list[bytes]:
 
 
 def text_of(name: str, given: object) -> str:
-    """Convert ``str`` or ``bytes`` to a string. Raises ``UsageError`` if it is empty or not printable."""
+    """Convert ``str`` or ``bytes`` to a string. Raises ``UsageError`` if it is empty or not printable.
+
+    ``name`` says what the value is, for the error message.
+    """
     try:
         text = given.decode() if isinstance(given, bytes) else given
     except UnicodeDecodeError:

@@ -11,11 +11,11 @@ from zmesh.errors import UsageError
 from zmesh.tools.framework.options import duration
 
 _DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
-# This pattern matches a day, a time of day or both, as in "tomorrow at 9:30 pm +02:00". The group ``rest`` has the
-# minutes and seconds, and ``half`` has "am" or "pm".
+# This pattern matches a day, a time of day or both, as in "tomorrow at 9:30 pm +02:00". The group ``minutes`` includes
+# its colon, and any seconds.
 _DAY_AND_CLOCK: Final = re.compile(
     r"(?P<day>yesterday|today|tomorrow|\d{4}-\d\d-\d\d)?(?:t| at | )?"
-    r"(?:(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d)?)? ?(?P<half>am|pm)? ?(?P<offset>z|utc|[+-][\d:]+)?)?"
+    r"(?:(?P<hour>\d\d?)(?P<minutes>:\d\d(?::\d\d)?)? ?(?P<am_pm>am|pm)? ?(?P<offset>z|utc|[+-][\d:]+)?)?"
 )
 
 
@@ -37,8 +37,10 @@ def future_time(text: str) -> datetime:
     with suppress(ValueError, OverflowError):
         return now + duration(text.strip().removeprefix("in"))
     with suppress(ValueError, OverflowError):
-        # Try the surrounding days too. In the time zone of the given offset, the date may differ from this machine's.
+        # Find the first day on which this time of day is still ahead. In the time zone of the given offset, the date
+        # may differ from this machine's by up to two days, so try from two days ago until three days ahead.
         moments = [_moment(text, date.today() + timedelta(days)) for days in range(-2, 4)]
+        # If the text names its day, all moments are equal. That moment is returned even if it has passed.
         return next((moment for moment in moments if moment > now), moments[0])
     raise UsageError(
         f"{text!r:.100} is not a time: write 14:30, 9am, 'tomorrow 9:00', '2030-05-31 14:30' or 2030-05-31T14:30+02:00"
@@ -52,19 +54,19 @@ def _moment(text: str, default_day: date) -> datetime:
         return datetime.now(UTC)
     match = _DAY_AND_CLOCK.fullmatch(words)
     # A bare number is no time of day. Leave it, and all other forms, to the parser of ISO 8601.
-    if match is None or not (match["day"] or match["rest"] or match["half"]):
+    if match is None or not (match["day"] or match["minutes"] or match["am_pm"]):
         return datetime.fromisoformat(text.strip()).astimezone(UTC)
     day = match["day"] or str(default_day)
     if day in _DAYS_FROM_TODAY:
         day = str(date.today() + timedelta(_DAYS_FROM_TODAY[day]))
     hour = int(match["hour"] or 0)
-    if match["half"]:
+    if match["am_pm"]:
         if not 1 <= hour <= 12:
             raise ValueError(text)
         hour %= 12
-        if match["half"] == "pm":
+        if match["am_pm"] == "pm":
             hour += 12
     offset = match["offset"] or ""
     if offset in ("z", "utc"):
         offset = "Z"
-    return datetime.fromisoformat(f"{day}T{hour:02}{match['rest'] or ':00'}{offset}").astimezone(UTC)
+    return datetime.fromisoformat(f"{day}T{hour:02}{match['minutes'] or ':00'}{offset}").astimezone(UTC)

@@ -3,6 +3,7 @@
 The supervisor directs this *handover* if it has exactly one worker. It orders four steps: the old subscriber pauses,
 the new one subscribes, the old one releases its subscription, and the new one resumes. The events that the old
 subscriber has not handled, its *remainder*, are passed to the new one. ``zmesh/topics/handover.py`` performs the steps.
+An *order* (``HandOver``) is the supervisor's message that tells a worker to perform one step.
 
 A subscriber *follows state* if it has the option ``last_values`` or ``newest``. Such a subscriber is moved earlier than
 the others, by ``hand_over_state``.
@@ -158,6 +159,8 @@ async def hand_over_state(old: Subscribers, new: Subscribers, timeout_s: float) 
         return
 
     remainders = _empty_remainders(matches.values())
+    # These subscribers return their events at PAUSE already. Their RELEASE follows in ``hand_over``. If the old worker
+    # does not answer, the remainders stay empty.
     remainders |= await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
     await new.perform(HandOver(HandoverStep.RESUME, _by_new_name(remainders, matches), timeout_s))
 
@@ -183,6 +186,7 @@ async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeo
     await asyncio.sleep(settling_s)
 
     if new.is_serving:
+        # If the old worker does not answer, the remainders stay empty.
         remainders |= await old.perform(HandOver(HandoverStep.RELEASE, remainders, timeout_s))
 
     # Check again, because the new worker may have failed during the release. If it has, the old one continues.

@@ -46,6 +46,8 @@ class Counters(msgspec.Struct):
     """Requests that their caller cancelled before the reply arrived."""
     late_replies: int = 0
     """Replies that arrived after their request had ended."""
+    # Nobody is waiting for these answers. An agent without a handler reads its requests in a loop, which is not
+    # cancelled when a caller gives up, so it may still answer.
     unwanted_replies: int = 0
     """Unsent answers: to a one-way ``QUERY``, or by an agent without a handler after its caller stopped waiting."""
     requests_failed_over: int = 0
@@ -194,7 +196,7 @@ class DurationCounter:
 
 
 @exported_from("zmesh")
-class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass could not, a Struct can
+class Statistics(Counters, frozen=True):  # type: ignore[misc]  # msgspec allows a frozen subclass.
     """A node's counters since it joined, and its current load. ``AgentNetwork.statistics()`` returns this snapshot."""
 
     handlers_running: int = 0
@@ -228,12 +230,14 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     """Whether a majority of the Raft voters is unreachable, so that calls to the Raft store are refused."""
     refused_by_policy: int = 0
     """Messages and other operations that the enforced policy has refused on this node."""
+    # An *observed* policy is on a dry run: nodes only count what it would decide.
     refused_if_enforced: int = 0
     """Operations that were allowed, but that the observed policy would have refused."""
     refused_connections: int = 0
     """Connections and handshakes that were refused because the peer is not a member, or is revoked."""
     audit_unsigned_s: int = 0
     """The age of this node's oldest entry in the audit log that no other node has signed."""
+    # The remaining fields are counters too, although they are not part of ``Counters``.
     lost_superseded: int = 0
     """Messages for a latest-only subscriber that were replaced by newer messages."""
     lost_too_large: int = 0
@@ -283,12 +287,12 @@ class ControlStatistics(Struct, frozen=True):
     keys_accepted: int
     keys_refused: int
     dials_opened: int
-    # An introduction counts whichever side has started it.
+    # An introduction begins the handshake between two nodes. It is counted whichever side has started it.
     introductions: int
     enrolments: int
     # Incidents are counted by kind, in the order of their first occurrence.
     incidents: dict[str, int]
-    # The members of the view include this node.
+    # This node knows this many members of the mesh, including itself.
     members: int
     # Two nodes have the same digest if they know the same members in the same versions.
     view_digest: int

@@ -33,6 +33,8 @@ SWITCHED_S: Final = 60.0
 # A token with a shorter lifetime, such as a web page's, is meant to expire while it is in use. That is no fault.
 SHORT_LIVED_MS: Final = DAY_MS
 LOG_INTERVAL_S: Final = 300.0  # Each expired token is logged at most this often.
+# A short-lived token counts as in use for only this long after a request.
+SHORT_LIVED_IN_USE_S: Final = LOG_INTERVAL_S
 
 _monitors: Final[WeakKeyDictionary[AgentNetwork, WeakSet[ExpiryMonitor]]] = WeakKeyDictionary()
 
@@ -49,8 +51,9 @@ class ExpiringToken(NamedTuple):
 def expiring_tokens(network: AgentNetwork) -> list[ExpiringToken]:
     """Check the tokens of all gateways of a node now, and return those that expire, the most urgent first."""
     found = sorted(token for monitor in _monitors.get(network, ()) for token in monitor.check())
-    # Keep only the most urgent entry for each name.
-    return sorted({token.name: token for token in reversed(found)}.values())
+    # A later entry overwrites an earlier one with the same name, so the most urgent must come last.
+    most_urgent_by_name = {token.name: token for token in reversed(found)}
+    return sorted(most_urgent_by_name.values())
 
 
 class ExpiryMonitor:
@@ -63,6 +66,7 @@ class ExpiryMonitor:
     def __init__(self, network: AgentNetwork, tokens: Tokens) -> None:
         self._network = network
         self._tokens = tokens
+        # These map a secret's digest to the time of its last use, and to when its refusal may be logged again.
         self._used_at: dict[bytes, float] = {}
         self._next_logs: dict[bytes, float] = {}
         self._reported: set[str] = set()
@@ -102,6 +106,7 @@ class ExpiryMonitor:
 
     def _find(self) -> Iterator[ExpiringToken]:
         """Yield the secrets in use that expire soon, and stop tracking those that are revoked or no longer used."""
+        # ``known`` has one ``Token`` per secret, by digest. A token's current secret comes after its earlier ones.
         known = self._tokens.known()
         latest_by_name = {token.name: token for token in known.values()}
         now = asyncio.get_running_loop().time()
@@ -111,6 +116,7 @@ class ExpiryMonitor:
                 del self._used_at[digest]
                 self._next_logs.pop(digest, None)
                 continue
+
             latest = latest_by_name[token.name]
             lifetime_ms = latest.expires_ms - latest.made_ms
             left_ms = token.expires_ms - now_ms()
@@ -131,7 +137,7 @@ class ExpiryMonitor:
         if token is not latest and latest_used_at >= self._used_at[token.digest]:
             return SWITCHED_S
         is_short_lived = latest.expires_ms - latest.made_ms < SHORT_LIVED_MS
-        return LOG_INTERVAL_S if is_short_lived else IN_USE_S
+        return SHORT_LIVED_IN_USE_S if is_short_lived else IN_USE_S
 
     def _report(self, reasons: dict[str, str]) -> None:
         if self._network.is_joined:

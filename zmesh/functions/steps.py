@@ -48,7 +48,7 @@ MAX_COMPARED_BYTES: Final = 256 * 1024
 
 
 class RemoteFunction:
-    """The base of remotes, which know their own name and result."""
+    """The base class of *remotes*, the proxies that ``mesh.remote(f)`` returns. A step may call one."""
 
     name: str
     _signature: Signature | None
@@ -78,9 +78,9 @@ class Parameters(NamedTuple):
 class _Function(NamedTuple):
     """What a step needs of a local function. Reading a signature is slow, so this is cached."""
 
-    label: str
-    reader: Reader
-    is_plain: bool
+    label: str  # The function's qualified name.
+    reader: Reader  # It encodes and decodes the function's result.
+    is_plain: bool  # The function is not async.
     parameters: Parameters
 
 
@@ -118,7 +118,8 @@ class Step:
         context.step_with(id=...)  chosen by the user   the same id, even if the arguments have changed
         zmesh.as_step(f)           the function's name  the same id, and equal arguments apart from timestamps
 
-    The last kind is called *wrapped*. The constructor raises ``UsageError`` for a function that cannot be a step.
+    The last kind is called *wrapped*. ``work`` is the function to call, which is ``f`` above. The constructor raises
+    ``UsageError`` if that function cannot be a step.
     """
 
     def __init__(
@@ -147,7 +148,8 @@ class Step:
         # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly examined.
         self.has_chosen_id = step_id is not None and not is_wrapped
         self._is_wrapped = is_wrapped
-        # How many of the leading ``checksums`` must agree with the recorded ones: all for a wrapped step, else none.
+        # A checksum is *binding* if a replay may use the recorded result only when that checksum agrees. This counts
+        # the binding ones, from the start of ``checksums``: all for a wrapped step (``MAX_PATHS`` at most), else none.
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
@@ -181,6 +183,7 @@ class Step:
 
         self._name_arguments()
         if is_wrapped:
+            # Also record the classes of the objects in the result, even if the return annotation does not name them.
             self._reader = self._reader.keeping_classes
         if step_id is not None:
             self.name = step_id
@@ -226,8 +229,9 @@ class Step:
             ) from None
 
     def checksums(self, is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
-        """The checksums of the arguments, by path, so that a blocked job can say which one differs.
+        """The checksums of the arguments and their fields, by a name such as ``order.total``.
 
+        If a replay cannot continue because a call differs from the recorded one, they show which argument has changed.
         A replay also compares those of a step with an id. ``is_in_use`` says whether another step may be changing an
         object, whose value then depends on timing.
         """
@@ -240,10 +244,13 @@ class Step:
         actor_key = work._key if isinstance(work, RemoteFunction) else None
         checksums = {"the actor": plain_checksum("actor", actor_key)}
 
-        # Users give a step an id when its arguments vary between attempts. ``as_prose`` then makes the checksums ignore
-        # dates and random ids in every value, and not only in prose.
+        # A checksum ignores the dates and random ids within prose, such as a prompt, because they differ between
+        # attempts. Users choose an id when the arguments vary like that, so ``as_prose`` then treats every value as
+        # prose.
         checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
-        # A wrapped function without arguments is not identified by its closure, which may hold a counter.
+
+        # For a call without arguments, the loop below would use the function's closure instead. A wrapped step must not
+        # depend on that, because the closure may hold something that changes, such as a counter.
         has_arguments = bool(self.call.args or self.call.keywords)
         if self._is_wrapped and not has_arguments:
             return checksums
@@ -272,6 +279,7 @@ class Step:
         A wrapped call has such a key only if an argument names a temporary file, whose name is new in each attempt.
         The key ignores that name. The ordinary checksums cannot, because they must match those of version 0.7.
         """
+        # Only a wrapped step has binding checksums.
         if self.binding and self._has_temporary_path:
             return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
         if self.id is not None:
@@ -362,6 +370,8 @@ class Step:
         arguments = self.mutable_arguments()
         if not self.has_chosen_id:
             return ContentsCheckpoint(arguments.values())
+        # A step with a chosen id may have huge arguments. ``TrackedArgument`` takes a snapshot, or *baseline*, of each
+        # object within its limits, and only samples the larger ones. Save just the objects with a complete snapshot.
         saved: set[int] = set()
         for key, argument in arguments.items():
             tracked = TrackedArgument(argument)
@@ -389,6 +399,7 @@ class Step:
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
         elif self.mutable_arguments():
             self._contents_at_call = self.checkpoint()
+            # Only ``copy_changed_arguments`` reads this, and only if the contents were saved here.
             self._is_in_use = is_in_use
             # Compare as soon as the job's code yields to the event loop, even if it does not await this step yet.
             asyncio.get_running_loop().call_soon(self.copy_changed_arguments)

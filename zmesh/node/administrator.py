@@ -136,6 +136,7 @@ class Administrator:
             outcome = await self._sign(decide)
         self._control.refresh_rulings()
         await self._initial_sync.wait_until_complete()
+        # The *reach* says which machines have confirmed the decision, and which have not.
         reach = await self._propagation.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
         return replace(outcome, reach=reach)
 
@@ -164,11 +165,14 @@ class Administrator:
         reach = reach.without(
             status.missing, "refused", "has not applied the policy: run 'zmesh doctor' for the reason"
         )
+        # An empty text removes the policy, or ends its dry run.
         warnings = await self._inventory.warnings() if text else ()
         return replace(status, reach=reach, warnings=(*warnings, *self._policy.version_warnings()))
 
     def _policy_changed(self) -> None:
-        # The root CA can have missed a policy only when it began a new *term* (see ``zmesh.security.policy.terms``).
+        # When the root CA withdraws another machine's right to sign, it begins a new *term*: it signs the latest policy
+        # that it knows again, and that copy outranks all earlier ones. It may not have known this machine's last policy
+        # yet. In term 0, that cannot have happened.
         if term_of(self._policy.number):
             self._tasks.spawn(self._carry_over_policy())
 
@@ -193,6 +197,7 @@ class Administrator:
             if ruling.name not in announced:
                 # A node may be up without being in ``announced``: it takes some seconds to announce a new delegation.
                 is_up = ruling.name in up
+                # A ruling that delegates the authority includes the delegate's certificate. The root CA's has none.
                 members.append(AuthorityMember(node_id=ruling.name, is_founding=not ruling.certificate, is_there=is_up))
         return members
 
@@ -206,8 +211,8 @@ class Administrator:
             address = self._registry.address_of(record.node_id) if record.authority else None
             if not address:
                 continue
-            is_direct = self._registry.table.direct_address_of(record.node_id)
-            port_forwards = None if is_direct else partial(self._control.port_forwards, record)
+            direct_address = self._registry.table.direct_address_of(record.node_id)
+            port_forwards = None if direct_address else partial(self._control.port_forwards, record)
             is_founding = record.authority is AuthorityPart.FOUNDING
             issuers.append(CertificateIssuer(address, is_founding, port_forwards, wait_s))
         return issuers

@@ -23,9 +23,10 @@ from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 
-# After the hang timeout, a supervisor needs this long to requeue a worker's jobs and to kill it.
+# A node's *busy limit* tells other nodes how long it may go without heartbeats before they give up on it. The limit is
+# the hang timeout plus this time, which a supervisor needs to requeue a hung worker's jobs and to kill it.
 REPLACEMENT_S: Final = 10
-# This limit applies even without a hang timeout, so that a stopped process cannot keep its jobs forever.
+# This maximum applies even without a hang timeout, so that a stopped process cannot keep its jobs forever.
 MAX_BUSY_LIMIT_S: Final = 3600
 
 
@@ -68,7 +69,10 @@ class OwnRecord:
         self._is_starting = is_starting
 
     def register(self, strong: StrongPart) -> None:
-        """Complete the first version of the record, and add this node to its own registry."""
+        """Complete the first version of the record, and add this node to its own registry.
+
+        ``strong`` is the node's role in the Raft store.
+        """
         record = self.current.changed(
             strong=strong,
             voter_preference=_voter_preference_of(self._config, self.current),
@@ -85,7 +89,7 @@ class OwnRecord:
             supports_durable_spans=True,
             places_by_machine=True,
             supports_observers=True,
-            protocol_revision=9,
+            protocol_revision=9,  # Version 0.N of zmesh has revision N.
         )
         self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
@@ -104,6 +108,7 @@ class OwnRecord:
         announced = changes.copy()
         announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_starting(agent.agent_id))
         self._environment.control.update_record(**announced)
+        # The change may affect the deadline of any timer check, so let all of them run.
         self._plane.runtime.timers.wake()
         before = self.current
         self.current = before.changed(**changes)
@@ -113,7 +118,8 @@ class OwnRecord:
     def _extend_busy_limit(self, _now: float, late_s: float) -> None:
         """Raise the busy limit after the whole process has been unresponsive for longer than that limit.
 
-        The *busy limit* tells other nodes how long this node may go without heartbeats before they give up on it.
+        The node's timer calls this at each firing. ``late_s`` is how late it has fired, and so measures the stall.
+
         Without an increase, a job that always blocks for that long would be run again and again, and never have a
         result. A blocked event loop alone does not count, because the control thread still sends heartbeats.
         """
@@ -145,6 +151,7 @@ class OwnRecord:
         self.change(maintenance=is_on)
 
     def set_hosts(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
+        """Announce new addresses. ``hosts`` use the node's usual port, whereas each of ``more`` has its own port."""
         self.change(hosts=hosts, more_addresses=more)
         # A full disk is reported elsewhere.
         with suppress(KeystoreError):
@@ -208,8 +215,9 @@ class OwnRecord:
         """Store this node's addresses for the other programs of the machine. Raises ``KeystoreError``."""
         addresses = list(self.addresses())
         host, port = self._environment.local_address
-        # Local programs may not reach an advertised address, so the listening address is added. But a node that listens
-        # at one address and announces another may be meant to be reached only through a proxy.
+        # An advertised address, such as a forwarded port, may not work from this machine, so add the local address. The
+        # exception is a node that listens at one specific address and advertises another: its operator may want all
+        # connections to pass through a proxy.
         if self.current.more_addresses or (self._config.advertise and host == "127.0.0.1"):
             addresses.append(endpoint_of(host, port))
         self._home.announce(tuple(dict.fromkeys(addresses)), self.relays(), self._one_way_diagnosis.own_reason())
@@ -221,7 +229,7 @@ def _busy_limit_s(unresponsive_s: float) -> int:
 
 
 def _voter_preference_of(config: NetworkConfig, record: NodeRecord) -> VoterPreference:
-    """How suitable the node is as a voter of the Raft store."""
+    """How likely the node is to stay in the mesh, and so how suitable it is as a voter of the Raft store."""
     if config.client or config.voter is False or is_ephemeral(record.certificate):
         return VoterPreference.NO_VOTE
     if config.voter:

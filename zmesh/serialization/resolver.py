@@ -8,6 +8,12 @@ trait ``FLOATS``, and the second pass gives that trait to the other two nodes.
 
 A ``hint`` is the annotation of a field, and a ``note`` is one item of the metadata in ``Annotated``. A ``Delegated``
 node is validated by pydantic, through its ``adapter``. That adapter is None if pydantic is missing or rejects the type.
+
+Variables named ``kind`` or ``node`` hold a node. Its ``core`` is the node behind any aliases and metadata, and its
+``shapes`` are the forms of encoded data that it accepts, such as "array". ``Alternatives`` is a union, whose members
+are its ``leaves``. A ``Record`` is a class with fields, whose ``flavor`` says whether it is a dataclass, a pydantic
+model, and so on. ``Opaque`` is a type that zmesh does not know. The trait ``NOT_FOR_MSGSPEC`` marks a type that msgspec
+alone would not decode and check correctly.
 """
 
 from __future__ import annotations
@@ -64,6 +70,7 @@ from zmesh.serialization.wire import ATOMS, is_model
 # Forward references are looked up in such a namespace, which is usually the globals of a module.
 Names = Mapping[str, Any]
 
+# The modules that cache something for each type use this cache size.
 CACHED_TYPES: Final = 512
 # An annotation may contain at most this many classes and aliases. The limit stops a generic class from expanding
 # forever, as ``Box[T]`` would if it had a field of type ``Box[list[T]]``.
@@ -96,7 +103,7 @@ def resolve(annotation: Any, names: Names | None = None) -> Type:
     try:
         root = _Resolver(names or {}).run(annotation)
         _spread_traits(root)
-        # The parts of a type that pydantic validates need no check.
+        # pydantic is responsible for everything within a node that has an adapter, so do not descend into those.
         for node in all_types(root, enters=lambda kind: not (isinstance(kind, Delegated) and kind.adapter)):
             _check_supported(node)
     except RecursionError:
@@ -276,22 +283,24 @@ class _Resolver:
         """Resolve ``Annotated``. Metadata for pydantic adds a ``Delegated`` node, and the rest a ``Constrained``."""
         kind = self._resolve(annotation.__origin__, names)
         metadata = annotation.__metadata__
-        foreign = [note for note in metadata if is_foreign(note)]
-        pieces = list(flattened(foreign))
-        if foreign:
+        pydantic_notes = [note for note in metadata if is_foreign(note)]
+        # Split compound notes: the pieces of ``Field(ge=0, le=9)`` are ``Ge(0)`` and ``Le(9)``.
+        pieces = list(flattened(pydantic_notes))
+        if pydantic_notes:
             constraints = [constraint for piece in pieces for constraint in constraints_of(piece)]
             works_without_pydantic = all(map(is_plain_constraint, pieces))
             kind = Delegated(annotation, kind, constraints if works_without_pydantic else None)
+            # A note such as ``AfterValidator`` keeps the user's function in ``func``.
             if any(hasattr(piece, "func") for piece in pieces):
                 kind.traits.add(graph.VALIDATORS)
             if any(getattr(piece, "strict", None) for piece in pieces):
                 _mark_strict(kind)
-            if any(getattr(note, "discriminator", None) is not None for note in (*foreign, *pieces)):
+            if any(getattr(note, "discriminator", None) is not None for note in (*pydantic_notes, *pieces)):
                 self._discriminated.append(kind)
 
         # pydantic ignores msgspec's ``Meta`` and the ``Timezone`` of annotated-types, so zmesh checks those itself.
-        own = [note for note in (*metadata, *pieces) if type(note).__name__ in ("Meta", "Timezone")]
-        constraints = [constraint for note in own for constraint in constraints_of(note)]
+        zmesh_notes = [note for note in (*metadata, *pieces) if type(note).__name__ in ("Meta", "Timezone")]
+        constraints = [constraint for note in zmesh_notes for constraint in constraints_of(note)]
         keywords = _schema_keywords(metadata)
         return Constrained(annotation, kind, constraints, keywords) if constraints or keywords else kind
 
@@ -395,6 +404,7 @@ def _with_type_arguments(record: Record, hints: dict[str, Any]) -> dict[str, Any
 
 def _enum_or_literal(scalar: Scalar) -> Type:
     """Choose the decoder for an enum or a ``Literal``. msgspec is used only if it supports all the allowed values."""
+    # zmesh itself decodes a ``Literal`` of enum members. Other values that msgspec rejects are left to pydantic.
     if any(isinstance(choice, enum.Enum) for choice in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
@@ -508,6 +518,7 @@ def _is_required_key(cls: Any, name: str, hint: Any) -> bool:
 
 
 def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
+    """Return the paths in the input at which pydantic looks for a field with this alias, ``AliasPath`` or choices."""
     if alias is None:
         return ()
     if isinstance(alias, str):
@@ -559,8 +570,8 @@ def _spread_traits(root: Type) -> None:
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {node: [] for node in nodes}
     for node in nodes:
-        # For a circular alias such as ``type A = A``, reading ``shapes`` raises RecursionError, which ``resolve``
-        # reports as an invalid type.
+        # This check also catches a circular alias such as ``type A = A``. Reading its ``shapes`` raises RecursionError,
+        # which ``resolve`` reports as an invalid type.
         if not node.shapes:
             raise TypeError(f"{name_of(node.annotation)} has no values")
         for part in node.parts():
@@ -577,6 +588,7 @@ def _spread_traits(root: Type) -> None:
         for parent in parents[node]:
             new = node.traits - parent.traits
             if isinstance(parent, Delegated) and parent.is_model:
+                # msgspec passes a whole model to pydantic through a hook, so the types of its fields do not matter.
                 new.discard(graph.NOT_FOR_MSGSPEC)
             if new:
                 parent.traits |= new
@@ -587,6 +599,7 @@ def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
     """Return the types from which a cycle can be reached, by repeatedly removing the leaves of the graph."""
     parts_left = {node: len(list(node.parts())) for node in parents}
     finite = [node for node in parents if not parts_left[node]]
+    # The list grows during the loop: a type is finite once all of its parts are.
     for node in finite:
         for parent in parents[node]:
             parts_left[parent] -= 1

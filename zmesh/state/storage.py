@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 class StateStorage(NamedTuple):
     """The storage of one node's shared state. Its files need not exist yet."""
 
-    weak: ShardsStorage
-    strong: ReplicaStorage
+    weak: ShardsStorage  # The CRDTs are stored here.
+    strong: ReplicaStorage  # The Raft replica is stored here.
 
     @classmethod
     def of(cls, files: StateFiles) -> StateStorage:
@@ -29,7 +29,7 @@ class StateStorage(NamedTuple):
 
 
 class VoterMemory(NamedTuple):
-    """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
+    """Saves the names of the mesh's Raft voters on the local disk, for nodes that start while no member is up."""
 
     # Both functions raise ``KeystoreError``.
     load: Callable[[], Sequence[str]]

@@ -153,6 +153,7 @@ class Topic(Generic[T]):
         """
         if self._is_pattern:
             checked_group_name(self.name)  # This raises the error for a name with wildcards.
+        # Only the default skips the check. Other false values, such as None, must be validated.
         if key != "":
             checked_key(key)
         options = RETAIN if retain else PLAIN
@@ -160,7 +161,8 @@ class Topic(Generic[T]):
         may_need_header = self._header != ""
         if has_other_options or may_need_header:
             options = self._options(value, retain, durable, sealed, ttl_s)
-        # If the caller is itself reading this topic, tell the node which subscription it reads.
+        # A publisher waits for slow subscribers. If the caller also reads this topic, it could wait for itself forever,
+        # so tell the node which subscription is its own.
         reading = _READING.get()
         if reading is not None and not durable and matches(reading.topic, self.name):
             options = replace(options, reader=reading.agent_id)
@@ -183,15 +185,18 @@ class Topic(Generic[T]):
 
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
         """Build the options for publishing ``value``, including the header that names its classes."""
+        # ``header_of`` caches its results. An import may add a class that changes the header, so the number of loaded
+        # modules is passed as part of the cache key.
         header = self._header
         cls: type = type(value)
         if self._reader.type.annotation is Any:
             header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
         elif header is None:
             header = self._header = header_of(self._reader.type, len(sys.modules))
-        if "," in header:
-            # The type has several classes, so the event's own may need a mark. No import changes which members of a
-            # union are ambiguous, so the cache needs no count of modules.
+        has_several_classes = "," in header
+        if has_several_classes:
+            # In a union such as ``Cat | Dog``, both classes may be encoded alike. The header then marks the class of
+            # this event with ``OWN_CLASS``. No import affects that, so the number of modules is given as 0.
             header = header_of(self._reader.type, 0, cls) or header
             if sealed and OWN_CLASS in header:
                 warn_once(f"a subscriber may take a sealed `{cls.__name__}` for another class: tag the classes")
@@ -201,6 +206,7 @@ class Topic(Generic[T]):
         """Serialize a value. That checks no types, so the payload is also decoded, as a subscriber would decode it."""
         reader = self._reader
         try:
+            # ``quickly`` is the fast path of a writer or reader, which gives no helpful errors.
             payload = reader.writer.quickly(value)
             if type(reader.quickly(payload)) is type(value):
                 return payload
@@ -294,13 +300,15 @@ class Subscription(Generic[T]):
         self._options = options
         self._reader = reader
         self._stream: BatchStream | None = None
-        # Each event is paired with its entry of ``EventBatch.sources``.
+        # Each event is paired with its *source*, which it shares with a run of consecutive events: (length of the run,
+        # publishing node, time of publication in ms, header with the class names).
         self._events: deque[tuple[EncodedEvent, tuple[int, str, int, str]]] = deque()
         # The subscription's agent on the node. It is 0 until the node has named it.
         self._agent_id = 0
         # If the current batch is not finished by this time, the node gets a progress report.
         self._report_at = inf
-        # A durable event could not be decoded. The node is told before the next batch is requested.
+        # If a durable event cannot be decoded, this holds the report that makes it a dead letter. ``_fetch`` sends the
+        # report first, because asking for the next batch would acknowledge the event.
         self._rejection: EventRejection | None = None
         # This exceeds 1 once the subscription has resumed after a restart or change of its node.
         self._times_subscribed = 0
@@ -353,7 +361,8 @@ class Subscription(Generic[T]):
     async def __aexit__(self, error_type: object, *_: object) -> None:
         try:
             if error_type is None and self._owes_acknowledgement:
-                # Acknowledge the last event, but leave the final empty batch, which would ask for another event.
+                # Three empty batches follow a durable event. Taking the first acknowledges the event, and the second
+                # confirms that the node knows. Taking the third would ask for another event, so leave that one.
                 self._ensure_stream().keep_empty_batches()
                 with suppress(TimeoutError, NetworkError):
                     for _batch in range(ACKNOWLEDGEMENT_BATCHES - 1):

@@ -36,8 +36,9 @@ class LossCounter:
         self._connections: dict[int, socket.socket] = {}
         # For each connection, this many acknowledged bytes have been accounted for.
         self._acknowledged_bytes: dict[int, int] = {}
-        # These are the sizes of the unacknowledged messages, oldest first, and the acknowledged part of the first.
+        # These are the sizes of the unacknowledged messages, oldest first.
         self._unacknowledged_sizes: deque[int] = deque()
+        # TCP has acknowledged this many bytes of the oldest of those messages.
         self._partial_bytes = 0
         # This is true from the end of a connection until ``take_lost`` has counted its messages.
         self._has_closed_connection = False
@@ -94,6 +95,7 @@ class LossCounter:
                 self._unacknowledged_sizes.clear()
                 continue
             is_sending |= counters.has_send_queue
+            # Despite its name, ``sent_bytes`` counts only the bytes that the peer has acknowledged.
             new_bytes = max(counters.sent_bytes - self._acknowledged_bytes[descriptor], 0)
             self._acknowledged_bytes[descriptor] += new_bytes
             self._partial_bytes += new_bytes

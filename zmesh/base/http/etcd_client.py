@@ -118,6 +118,7 @@ class EtcdClient:
         self._least_wait_s = least_wait_s
         self._address = address
         self._clock = clock
+        # ``_check_open`` uses this to reject calls from another thread or event loop.
         self._thread = LoopThread(asyncio.get_running_loop())
         self._endpoint_index = 0
         self._session = HttpSession(address.endpoints[0], address.tls)
@@ -147,7 +148,7 @@ class EtcdClient:
         self._path_succeeded_at: dict[str, float] = {}
         self._path_transferred_at: dict[str, float] = {}
 
-    # -- the present member --------------------------------------------------------------------------------------------
+    # -- the current member --------------------------------------------------------------------------------------------
 
     @property
     def endpoint(self) -> str:
@@ -191,23 +192,28 @@ class EtcdClient:
         reasons: Reasons = {}
         attempt_s = min(self._attempt_s, timeout_s / 2)
         loop = asyncio.get_running_loop()
-        began_at = loop.time()
+        timer_started_at = loop.time()
         is_queued = True
 
-        def restart_after_progress() -> None:
-            nonlocal began_at
+        def restart_if_queue_moved() -> None:
+            """While queued, restart a default timeout whenever a request on its path makes progress."""
+            nonlocal timer_started_at
             if is_queued and isinstance(timeout_s, DefaultTimeout):
-                began_at = max(
-                    began_at, self._path_transferred_at.get(path, NEVER), self._path_succeeded_at.get(path, NEVER)
+                timer_started_at = max(
+                    timer_started_at,
+                    self._path_transferred_at.get(path, NEVER),
+                    self._path_succeeded_at.get(path, NEVER),
                 )
 
         def remaining_s() -> float:
-            restart_after_progress()
-            counted_from = began_at
+            """Return the time left. ``sliding_timeout`` asks again before it expires, so the deadline can move."""
+            restart_if_queue_moved()
+            counted_from = timer_started_at
             if isinstance(timeout_s, DefaultTimeout):
-                latest_restart_at = began_at + MAX_TRANSFER_S
+                # A large transfer restarts the timeout even after the request has left the queue, but not forever.
+                latest_restart_at = timer_started_at + MAX_TRANSFER_S
                 transferred_at = min(self._path_transferred_at.get(path, NEVER), latest_restart_at)
-                counted_from = max(began_at, transferred_at)
+                counted_from = max(timer_started_at, transferred_at)
             deadline = counted_from + timeout_s
             if is_queued:
                 # Give up while there is still time for one attempt. A later start would only waste a connection.
@@ -217,7 +223,7 @@ class EtcdClient:
         slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
         try:
             async with sliding_timeout(remaining_s), slots:
-                restart_after_progress()  # This records the progress that has freed the slot.
+                restart_if_queue_moved()  # This records the progress that has freed the slot.
                 is_queued = False
                 return await self._ask_with_failover(path, request, attempt_s, reasons)
         except TimeoutError:
@@ -233,6 +239,7 @@ class EtcdClient:
         """Try the members in turn until one answers, and record in ``reasons`` why the others have failed."""
         attempts = 0
         rounds = 1
+        # ``Backoff`` only does the doubling here: its ``pause_s`` is used as the timeout of a round's attempts.
         doubling_timeout = Backoff(attempt_s)
         while True:
             endpoint = self.endpoint
@@ -262,7 +269,7 @@ class EtcdClient:
         return b""
 
     def check_usable(self, reasons: Reasons) -> None:
-        """Raise the caller's error if no member can be used until somebody repairs something."""
+        """If every member has a permanent fault, such as a wrong TLS setup, raise the first one's error."""
         unusable = [reason.error for reason in reasons.values() if isinstance(reason, MemberUnusable)]
         if len(unusable) == len(self._address.endpoints):
             raise unusable[0]
@@ -362,6 +369,7 @@ class EtcdClient:
             if login is None:
                 login = self._logins[endpoint] = asyncio.create_task(self._log_in(endpoint), name="zmesh etcd login")
                 login.add_done_callback(partial(self._login_ended, endpoint))
+            # Like ``asyncio.shield``, this lets the login continue if the waiting task is cancelled.
             await outcome(login)
         return self.token
 
@@ -677,7 +685,8 @@ def encode(request: msgspec.Struct) -> bytes:
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The first key after all keys that begin with ``prefix``. In UTF-8 the last byte is never 0xFF."""
+    """The first key after all keys that begin with ``prefix``. For example, b"ab" gives b"ac"."""
+    # The increment cannot overflow, because UTF-8 has no byte 0xFF.
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
@@ -783,7 +792,7 @@ class DeleteRangeResponse(_Response):
 
 
 class EtcdResponseOp(_Response):
-    """The answer to a ``EtcdRequestOp`` of the same kind."""
+    """The answer to an ``EtcdRequestOp`` of the same kind."""
 
     response_range: RangeResponse | None = None
     response_put: PutResponse | None = None

@@ -42,7 +42,8 @@ def keep_freed_memory() -> None:
 def return_freed_memory() -> float:
     """Return free pages to the system. Returns the seconds after which to call this again.
 
-    By itself glibc returns only the end of a heap. So each thread would keep what its largest burst has needed.
+    glibc gives threads separate heaps, and by itself returns only the free space at the end of each. One live object
+    near the end would keep a heap as large as it was during that thread's largest burst.
     """
     began = time.monotonic()
     trim_heap()

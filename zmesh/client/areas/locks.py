@@ -29,9 +29,10 @@ from zmesh.state.api.timeouts import FIRST_VALUE_S
 
 logger = logging.getLogger("zmesh.clients")
 
-# The node applies a lock's timeout. The client waits so much longer, in case that node is stalled or has restarted.
+# The node applies a lock's timeout. The client waits this much longer, in case that node is stalled or has restarted.
 LATE_S: Final = 5.0
-# If a release does not reach the node, the lock's request is cancelled within this time.
+# A held lock is checked at this interval. So if a release does not reach the node, the lock's request is still
+# cancelled within this time.
 CHECK_S: Final = 0.25
 # If its node stops, the client asks the next node to renew the lease. That request's timeout is the remaining lease
 # times this factor. A client waits half of a timeout for its node to restart, and then starts a node of its own. With
@@ -145,7 +146,8 @@ class AttachedLock:
         timeout_s = self._settings.timeout_s
         wait_s = None
         if timeout_s is not None:
-            # Even with a timeout of 0, the node needs time for one attempt.
+            # Even with a timeout of 0, the node needs time for one attempt. ``FIRST_VALUE_S`` is long enough for an
+            # attempt that must first create the Raft store.
             wait_s = (timeout_s or FIRST_VALUE_S) + LATE_S
         try:
             item = await stream.receive(wait_s)
@@ -266,6 +268,7 @@ def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[obj
             has_ended.set()
 
     async def wait() -> None:
+        # Blocking is safe here, because a blocking client runs its coroutines without an event loop.
         has_ended.wait(CHECK_S)
 
     threading.Thread(target=run, name="zmesh-lock", daemon=True).start()

@@ -54,13 +54,15 @@ from zmesh.node_interface import SERVING
 from zmesh.serialization.encoding import is_json
 
 T = TypeVar("T")
-Names = tuple[str, ...]
+OptionNames = tuple[str, ...]
 # ``_encoding_option`` checks at this interval whether all agents with the function's name really are functions.
 RECHECK_S: Final = 0.25
 # A timeout error mentions the time spent waiting for a worker only if it is at least this long.
 MIN_QUEUED_S: Final = 0.1
+# A timeout is blamed on the deadline of the calling function if it happens at most this long before that deadline.
+DEADLINE_TOLERANCE_S: Final = 0.1
 # These options of a remote are passed on to ``Agent.request``, and the next ones to ``Agent.stream``.
-REQUEST_OPTIONS: Final[Names] = (
+REQUEST_OPTIONS: Final[OptionNames] = (
     "timeout_s",
     "priority",
     "idempotent",
@@ -68,7 +70,7 @@ REQUEST_OPTIONS: Final[Names] = (
     "idle_timeout_s",
     "on_progress",
 )
-STREAM_OPTIONS: Final[Names] = (
+STREAM_OPTIONS: Final[OptionNames] = (
     "timeout_s",
     "priority",
     "idempotent",
@@ -101,6 +103,8 @@ class LocalCalls:
         # The reference leads to the network's current node. Its ``agent`` makes the calls, and is None before the first
         # call and after the network has left the mesh.
         self._reference = functions.reference
+        # The callee is what the caller knows of the function. Its ``marks`` are the options of the function's
+        # decorator.
         self.callee = callee
         self.options = given
         # If the remote has options that are only for jobs, this is the error message for a call. Otherwise it is empty.
@@ -193,6 +197,7 @@ class LocalCalls:
         if is_encoding_check_due:
             options = options | self._encoding_option(payload)
 
+        # The loop makes at most two attempts. A success returns, and a final failure leaves the loop with ``failure``.
         first_error: NetworkError | None = None
         while True:
             try:
@@ -376,6 +381,7 @@ class LocalCalls:
         return options | {"timeout_s": max(remaining_s, MIN_TIMEOUT_S)}
 
     async def call_in_map(self, payload: bytes) -> Any:
+        """Make one call of ``Remote.map``, whose timeout excludes the wait for a free worker."""
         RESTARTS_TIMEOUT.set(True)
         return await self._collect(payload, None)
 
@@ -417,10 +423,11 @@ class LocalCalls:
         worker = None if agent_id is None else self._functions.node().registry.home_of(agent_id)
         what = self.name if worker is None else f"{self.name} on {worker}"
         inherited = DEADLINE.get()
-        if inherited is not None and self._reference.clock() >= inherited - MIN_QUEUED_S:
+        if inherited is not None and self._reference.clock() >= inherited - DEADLINE_TOLERANCE_S:
             return f"{what} timed out: the deadline that it inherited from the calling function has passed"
         timeout_s = self._timeout_s(self._request_options)
         if agent_id is None:
+            # The request was never sent, because no worker had a free concurrency slot.
             return f"{timed_out(what, timeout_s)}: {NO_SLOT}"
         queued_s = timeout_s - waited_s
         if queued_s < MIN_QUEUED_S:
@@ -485,6 +492,7 @@ class LocalCalls:
                 await jobs.check_with_worker(self.name, payload)
                 jobs = self._functions.jobs  # The network may have left or rejoined during the check.
         except InvalidArguments as error:
+            # If the caller is itself a served function or a job, this must not look like an error in its own arguments.
             error.is_of_call = True
             raise
         return await jobs.enqueue(self.name, payload, job_id, options, owner="", tags={})

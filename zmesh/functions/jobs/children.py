@@ -3,6 +3,9 @@
 The transaction that spawns a child also writes a *link*, which is a key among the parent's data that names the child.
 The child's record names the parent in turn. When the parent is done, it keeps up to ``MAX_LISTED_CHILDREN`` links until
 it is removed, but only so that ``Job.children`` can list them.
+
+A running parent's writes have a *guard*: they succeed only while its worker's claim on it is unchanged. Otherwise, the
+store raises ``GuardFailed``.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ async def spawn_child(
     """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
     while True:
         parent = _parent_of(job)
+        # Register the link, so that it is cleaned up with the rest of the parent's data.
         job.add_data_key(parent.link(store.function, job_id).key)
         try:
             _, is_new = await store.spawn(job_id, arguments, owner, tags, parent, options)
@@ -62,12 +66,13 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
     async def retry(function: str, job_id: str) -> None:
         store = await store_of(function)
         while True:
-            child, status = await store.read(job_id)
+            child, entry = await store.read(job_id)
             # The field may be empty, because a worker of an earlier version drops it.
             is_child = child.parent_uid in ("", parent.record.uid)
             if not (is_child and needs_retry(child, parent.record)):
                 return
-            if await store.requeue_ended(job_id, child, status, parent):
+            # This returns False if the child's entry has changed since it was read. Then read it again.
+            if await store.requeue_ended(job_id, child, entry, parent):
                 return
 
     async def try_to_retry(link: Link) -> None:
@@ -93,6 +98,7 @@ def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
         return False
     if child.state is JobState.CANCELLED:
         return child.is_cancelled_with_parent
+    # A retry by hand resets the count of failures, whereas an automatic retry follows a counted one.
     is_automatic = parent.failures > 0
     # Only an error that is listed in ``raises`` has details. Such an error is retried only by hand.
     is_final = child.details is not None
@@ -109,9 +115,9 @@ async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[J
         child_function, child_id = link
         store = await store_of(child_function)
         with suppress(UnknownJob):  # The child may have expired.
-            child, status = await store.read(child_id)
-            is_id_reused = status.create_revision > link_revisions[link]
-            return None if is_id_reused else store.status_of(child, status)
+            child, entry = await store.read(child_id)
+            is_id_reused = entry.create_revision > link_revisions[link]
+            return None if is_id_reused else store.status_of(child, entry)
         return None
 
     statuses = await for_each(status_of, list(link_revisions), BATCH)

@@ -2,6 +2,9 @@
 
 The functions at the end of this module describe the state of a stored message. ``service.py`` uses them too, because
 the descriptions are the same for a running node.
+
+A *dead letter* is a durable message that was set aside, usually because its handler kept failing. A ``StoredSpan`` is
+one row of the journal, with a run of consecutive messages.
 """
 
 from __future__ import annotations
@@ -70,7 +73,8 @@ class StoredDeadLetters:
         if to is not None:
             return self._resend_dead_letters(numbers, to)
         found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(numbers, done))
-        # Only the dead letters that were never sent are left now.
+        # ``inbox.replay`` skips this node's own messages that became dead letters before they were sent. Those belong
+        # in the outbox.
         unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
         if unsent:
             self._send(list(map(unsent_span, unsent)), numbers)
@@ -80,15 +84,15 @@ class StoredDeadLetters:
     def _resend_dead_letters(self, numbers: list[int], to: int) -> int:
         check_agent_id(to)
         found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
-        wall_ms, _ = message_sources.get()
-        self._send([resent_span(letter, to, wall_ms()) for letter in found], numbers)
+        read_wall_ms, _ = message_sources.get()
+        self._send([resent_span(letter, to, read_wall_ms()) for letter in found], numbers)
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
         return len(found)
 
     def _send(self, spans: list[StoredSpan], letters: list[int]) -> None:
         """Store messages in the outbox, and delete the dead letters that they were."""
-        wall_ms, _ = message_sources.get()
-        outbox = OutboxTable(self._journal, wall_ms())
+        read_wall_ms, _ = message_sources.get()
+        outbox = OutboxTable(self._journal, read_wall_ms())
         producer_id = new_producer_id()
         for span in spans:
             sequence = (span.to_agent, span.priority)
@@ -151,7 +155,7 @@ class StoredDeadLetters:
 
 
 def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
-    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError``, as for a running node."""
+    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError`` if the node is running."""
     if not path.exists():
         raise JournalError(f"no journal at {path}")
     journal = Journal(path, MESSAGES_FILE)
@@ -190,20 +194,24 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
 
 
 def waits_at_sender(*, is_out: bool) -> MessageReport:
+    """Describe a message in the outbox. ``is_out`` means that it has been sent, and awaits its acknowledgement."""
     if is_out:
         return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
     return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
 
 
 def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
+    """Describe a message in the inbox, which no handler has finished yet."""
     progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
     return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
 
 
 def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
+    """Describe the dead letter with this message id, or return None if there is none."""
     for letter in letters:
         if letter.message.message_id == message_id:
             detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
             cause = LossCause.DEAD_LETTER
-            return MessageReport(0, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
+            no_ticket = 0  # A ticket matches a report to another node's request.
+            return MessageReport(no_ticket, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
     return None

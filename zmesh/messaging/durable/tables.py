@@ -7,7 +7,9 @@ The journal is an SQLite file. A *sequence* is the numbered messages from one jo
 row holds a *span*, which is a run of consecutive messages of a sequence. A *producer* is the process that numbered a
 message.
 
-A row's number is ``sequence id << NUMBER_BITS | number of its last message``. A row's *head* is all but its payloads.
+Each sequence has an integer id. A row's primary key has that id in its upper bits, and the number of the span's last
+message in its lower ``NUMBER_BITS``. So the rows of a sequence are adjacent and in order. An integer named ``row`` is
+such a key, whereas ``pack_row`` returns a whole ``Row``: (key, head, payloads). The *head* is the span's metadata.
 """
 
 from __future__ import annotations
@@ -63,6 +65,8 @@ class SpanTable:
         self._table = MessageTable(journal, table, max_sequences)
         self._sequences = self._table.sequences
         journal.run(self._table.prepare)
+        # This records which producer has numbered which messages. New rows are written through its ``store``, so that
+        # they are committed in the same transaction as that record.
         self._producers = ProducerTable(journal, table, self._sequences)
 
     def payloads(self, rows: Iterable[int], done: Done[dict[int, list[bytes]]]) -> None:
@@ -299,6 +303,7 @@ class InboxTable(SpanTable):
         self.last_numbers = LastNumbers[tuple[bytes, int, int]](self._sequences, _INBOX_KEY)
 
     def last_at_start(self, sequence: tuple[bytes, int, int]) -> int:
+        """Return the last number that a sequence (journal id, agent, priority) had when the file was opened."""
         return self._sequences.get(_INBOX_KEY.pack(*sequence)).stored
 
     def store(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
@@ -338,19 +343,19 @@ class InboxTable(SpanTable):
     ) -> None:
         """Delete ``spans`` in the next transaction, and trim each span in ``shortened`` to begin at its ``first``.
 
-        Messages in ``new_dead_letters`` become dead letters. The attempts for the messages in ``counted`` are
-        forgotten; each message is identified by the row that it would have by itself. Deleting a span twice is
-        harmless. ``done`` gets the number of deleted spans.
+        Messages in ``new_dead_letters`` become dead letters. ``counted`` lists the attempt counts to delete, by the
+        keys that ``record_attempts`` has stored them under. Deleting a span twice is harmless.
+        ``done`` gets the number of deleted spans.
         """
         deleted_rows = [span.row for span in spans]
         forgotten = [(row,) for row in counted]
-        shorter = [(span.row, span.first) for span in shortened if span.first <= span.last]
+        new_firsts = [(span.row, span.first) for span in shortened if span.first <= span.last]
         letters = list(new_dead_letters)
 
         def write(connection: sqlite3.Connection, rows: Sequence[int]) -> int:
             for letter in letters:
                 self._move_to_dead_letters(connection, letter)
-            for row, first in shorter:
+            for row, first in new_firsts:
                 self._shorten(connection, row, first)
             _FORGET_ATTEMPTS.run(connection, forgotten)
             return self._table.delete(connection, rows)
@@ -369,11 +374,11 @@ class InboxTable(SpanTable):
 
     def letter_heads(self, done: Done[list[tuple[int, StoredSpan, FailedAttempts]]]) -> None:
         """Like ``dead_letters``, but with each letter's number, span and failure."""
-        self.journal.submit(self._heads, done)
+        self.journal.submit(self._read_letter_heads, done)
 
     def letter_heads_now(self) -> list[tuple[int, StoredSpan, FailedAttempts]]:
         """Like ``letter_heads``. Blocks."""
-        return self.journal.run(self._heads)
+        return self.journal.run(self._read_letter_heads)
 
     def store_letter_expiries(self, expiries: Mapping[str, int], done: Done[None]) -> None:
         """Replace the ``expires_ms`` of the dead letters with these message ids."""
@@ -412,6 +417,7 @@ class InboxTable(SpanTable):
             if attempts:
                 rows = {number: span.row_of(number) for number in range(span.first, span.last + 1)}
                 span.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
+            # A message that was reassigned to this agent keeps the count of its attempts at other agents.
             if span.earlier_attempts:
                 span.attempts.setdefault(span.first, span.earlier_attempts)
         # The remaining counts belong to damaged messages that were set aside.
@@ -445,7 +451,8 @@ class InboxTable(SpanTable):
 
     def _move_to_dead_letters(self, connection: sqlite3.Connection, letter: NewDeadLetter) -> None:
         """Make messages dead letters. All earlier messages of their span have ended."""
-        row, first, failure, more = letter
+        # The message with the number ``first`` has failed, and so have this many following ones.
+        row, first, failure, following = letter
         span = self._table.undamaged_span(connection, row)
         if span is None or first < span.first:
             # The row was damaged, or the message is a dead letter already.
@@ -453,18 +460,18 @@ class InboxTable(SpanTable):
         span.earlier_attempts = 0
         span.is_poison_candidate = False
         ids = span.ids()
-        if first + more == span.last:
+        if first + following == span.last:
             self._table.delete(connection, [row])
         else:
-            self._shorten(connection, row, first + more + 1)
-        for number in range(first, first + more + 1):
+            self._shorten(connection, row, first + following + 1)
+        for number in range(first, first + following + 1):
             # The sender deletes its copy now, so a later replay need not ask the sender.
             message = replace(part_of(span, number, ids[number - span.first]), is_reassignable=False)
-            alone = pack_row(row >> NUMBER_BITS, message)
+            letter_row = pack_row(row >> NUMBER_BITS, message)
             connection.execute("DELETE FROM attempts WHERE row = ?", (span.row_of(number),))
-            self._letters.add(connection, *alone, failure)
+            self._letters.add(connection, *letter_row, failure)
 
-    def _heads(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
+    def _read_letter_heads(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
         heads = self._letters.all(connection)
         for _, span, _ in heads:
             span.journal_id = self._journal_id_of(span.row)
@@ -513,6 +520,7 @@ def _attempts_checksum(row: int, attempts: int) -> int:
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 _ROWS: Final = "(row INTEGER PRIMARY KEY, head BLOB NOT NULL, payload BLOB NOT NULL)"
+# In the schema and in reports of damage, a sequence is called a "stream".
 _SEQUENCES: Final = "(stream INTEGER PRIMARY KEY, key BLOB NOT NULL, last INTEGER NOT NULL, checksum INTEGER NOT NULL)"
 _LETTERS: Final = (
     "(letter INTEGER PRIMARY KEY, row INTEGER NOT NULL, head BLOB NOT NULL, payload BLOB NOT NULL, "
@@ -522,6 +530,7 @@ _TABLES: Final = (
     META_TABLE,
     f"CREATE TABLE outbox {_ROWS}",
     f"CREATE TABLE inbox {_ROWS}",
+    # Each sequence's last number is stored twice, so that a corrupt copy can be repaired from the other.
     *(f"CREATE TABLE {table}{copy} {_SEQUENCES}" for table in SEQUENCE_TABLES for copy in ("", "_copy")),
     # Attempts have their own table, so that counting an attempt does not rewrite a large payload.
     "CREATE TABLE attempts (row INTEGER PRIMARY KEY, attempts INTEGER NOT NULL, checksum INTEGER NOT NULL)",

@@ -1,4 +1,14 @@
-"""The suspended handlers of a node: their index by message, their deadlines and their keepalives."""
+"""The suspended handlers of a node: their index by message, their deadlines and their keepalives.
+
+A handler is called as soon as its message is read. It is *suspended* once it has to wait in an ``await``, and only then
+gets a task. ``work`` is the state of one such call. If the reply is computed outside the event loop, a
+``DeferredReply`` takes the place of the task.
+
+A message is identified by its ``Origin``, which is the sender's session, and by its number in that session.
+
+A requester may ask for *keepalives*, which show that its handler is still running. They are sent as PROGRESS records,
+and such a handler is *watched*. Their interval is in the message's ``_stream_state``, even if the request is no stream.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +35,10 @@ class RunningHandlers:
     """
 
     def __init__(self, starter: EagerStarter, clock: Callable[[], float], timers: Timers) -> None:
-        self.starter = starter
+        self.starter = starter  # It calls the handlers, and owns their tasks.
         self.timers = timers
         self.clock = clock
-        self.waiting = WaitingBatches()
+        self.waiting = WaitingBatches()  # These messages are queued in mailboxes, and have no handler yet.
         # The handler of this agent was called last. It may be running now, without having suspended.
         self.last_started_agent: int | None = None
         # Lookups are rare, so handlers are indexed lazily. A suspended handler stays in ``unindexed`` until a lookup
@@ -41,10 +51,10 @@ class RunningHandlers:
         # The requesters of these handlers want keepalives, which are PROGRESS records.
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}
         self.earliest_deadline = inf
-        self._earliest_progress = inf
+        self._next_keepalive_at = inf
 
     def began(self, work: RunningHandler) -> None:
-        """Index a suspended handler by its message."""
+        """Index a handler that has suspended, so that ``find`` returns it, and start its keepalives."""
         message = work.message
         self._running[work] = None
         work.key = key = message._origin, message._number
@@ -53,6 +63,7 @@ class RunningHandlers:
             self.watch(work)
 
     def wake_at(self, deadline: float) -> None:
+        """Schedule ``handle_timeout`` for a handler's deadline, which must be before ``earliest_deadline``."""
         self.earliest_deadline = deadline
         self.timers.wake(TimerGroup.MESSAGES)
 
@@ -123,7 +134,10 @@ class RunningHandlers:
         return work is not None
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
-        """Cancel the streaming handlers whose request fails ``is_allowed``. ``explain`` supplies the error message."""
+        """Cancel the streaming handlers whose request fails ``is_allowed``.
+
+        ``explain(sender_node, to_agent)`` supplies the error message.
+        """
         self._index_all()
         for work in list(self._by_message.values()):
             message = work.message
@@ -147,20 +161,20 @@ class RunningHandlers:
             return
         stream_state.progress_at = self.clock() + stream_state.interval_s
         self.watched[work.message._origin, work.message._number] = work
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
+        self._next_keepalive_at = min(self._next_keepalive_at, stream_state.progress_at)
         self.timers.wake(TimerGroup.MESSAGES)
 
     def handle_timeout(self, now: float) -> float:
         """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
         if now > self.earliest_deadline:
             self._cancel_overdue(now)
-        if now >= self._earliest_progress:
-            self._earliest_progress = inf
+        if now >= self._next_keepalive_at:
+            self._next_keepalive_at = inf
             for work in self.watched.values():
-                self._send_progress_if_due(work, now)
-        return min(self.earliest_deadline, self._earliest_progress)
+                self._send_keepalive_if_due(work, now)
+        return min(self.earliest_deadline, self._next_keepalive_at)
 
-    def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
+    def _send_keepalive_if_due(self, work: RunningHandler, now: float) -> None:
         stream_state = work.message._stream_state
         outbox = work.reply_to
         if stream_state is None or outbox is None or work.is_given_up:
@@ -168,7 +182,7 @@ class RunningHandlers:
         if now >= stream_state.progress_at:
             stream_state.progress_at = now + stream_state.interval_s
             outbox.append_progress(work.message)
-        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
+        self._next_keepalive_at = min(self._next_keepalive_at, stream_state.progress_at)
 
     def _cancel_overdue(self, now: float) -> None:
         self.earliest_deadline = inf

@@ -151,9 +151,9 @@ class _Window:
     def count(self, now: float, has_failed: bool) -> bool:
         """Count an outcome. Returns whether the failure rate is too high."""
         if now >= self._ends_at:
-            is_next = now < self._ends_at + WINDOW_S / 2
-            self._previous_total = self._total if is_next else 0
-            self._previous_failed = self._failed if is_next else 0
+            is_previous_recent = now < self._ends_at + WINDOW_S / 2
+            self._previous_total = self._total if is_previous_recent else 0
+            self._previous_failed = self._failed if is_previous_recent else 0
             self._total = 0
             self._failed = 0
             self._ends_at = now + WINDOW_S / 2
@@ -220,7 +220,7 @@ class Chooser(Generic[T]):
         self._near: list[T] = []
         # This lists the candidates twice, so that a slice can wrap around.
         self._ring: list[T] = []
-        self._present: dict[T, None] = {}
+        self._candidate_set: dict[T, None] = {}
         self._rendezvous_cache: dict[str, T] = {}
         self._sessions: OrderedDict[str, T] = OrderedDict()
         self._strategies: dict[Choice, Callable[[Sequence[T], str], T]] = {
@@ -244,7 +244,7 @@ class Chooser(Generic[T]):
         self._total_weights = list(accumulate(target.weight for target in candidates))
         lowest = min(target.distance for target in candidates)
         self._near = [target for target in candidates if target.distance == lowest]
-        self._present = dict.fromkeys(candidates)
+        self._candidate_set = dict.fromkeys(candidates)
         self._ring = [*candidates, *candidates]
         self._rendezvous_cache.clear()
 
@@ -262,6 +262,7 @@ class Chooser(Generic[T]):
         self._next_index += 1
         best = candidates[start]
         lowest = best.outstanding
+        # No agent can beat an idle one, so search only if the first is busy.
         if lowest:
             for target in self._ring[start + 1 : start + len(candidates)]:
                 if target.outstanding < lowest:
@@ -301,7 +302,7 @@ class Chooser(Generic[T]):
     def _sticky(self, candidates: Sequence[T], key: str) -> T:
         sessions = self._sessions
         target = sessions.get(key)
-        if target is None or target not in self._present:
+        if target is None or target not in self._candidate_set:
             target = sessions[key] = self._least_outstanding(candidates, key)
             if len(sessions) > MAX_SESSIONS:
                 sessions.popitem(last=False)
@@ -334,6 +335,7 @@ class AckTimer:
         self.waited_s = 0.0
         self.idle_s = 0.0
         self._round_trip_s = 0.0
+        # The peer has acknowledged every record below this number. Records are numbered from 1.
         self._acked = 1
         self._oldest_at: float | None = None
 
@@ -414,10 +416,10 @@ class RequestPlan:
         """Create a plan. If no reply arrives within ``hedge_after_s``, the request is also sent to a second agent."""
         self._hedge_after_s = hedge_after_s
         self._hedge_at: float | None = None
-        self._asked = 0
-        self._open: dict[int, None] = {}
+        self._asked = 0  # This many attempts have been started.
+        self._open: dict[int, None] = {}  # These attempts have no outcome yet.
         self._ended: dict[int, AttemptOutcome] = {}
-        self._is_exhausted = False
+        self._is_exhausted = False  # The last search has found no untried agent.
 
     def begin(self, now: float) -> Sequence[PlanEffect]:
         return self._ask(now)
@@ -436,6 +438,7 @@ class RequestPlan:
         """Ask one more agent, because the acknowledgements of all open attempts are late. Those attempts continue."""
         if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
+        # Search again even if no agent was left before, because one may have become available.
         self._is_exhausted = False
         return self._ask(now)
 

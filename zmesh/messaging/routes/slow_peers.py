@@ -20,8 +20,8 @@ from zmesh.messaging.runtime import NodeRuntime
 # One check adds at most this much to a peer's measured delay. A longer time between checks means that this node was
 # stalled, so the acknowledgements may have arrived without being read.
 LONGEST_STEP_S: Final = 2 * TICK_S
-# A peer counts as late only after ``least_wait_s`` divided by this. On machines that are known to stall, that setting
-# is high enough to give each peer a second.
+# The setting ``least_wait_s`` lengthens timeouts on machines that are known to stall. A peer gets at least that time
+# divided by this before it counts as late. For example, the preset "patient" sets 30 s, which gives each peer 1 s.
 MIN_WAIT_DIVISOR: Final = 30
 # A *watcher* is the callback of a request that could fail over to another node. Each watcher adds this much to the
 # interval between notifications, so that thousands of them cannot keep the event loop busy.
@@ -38,6 +38,7 @@ class SlowPeerDetector:
         self.watchers: dict[Callable[[], None], None] = {}  # These are called repeatedly while any node is late.
         self._links = links
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
+        # Each *awake* link, which is connected or has pending work, has a timer. A ``Link`` is a kind of ``Outbox``.
         self._timers: dict[Outbox, AckTimer] = {}
         # This is the time of the last check, or infinity while nothing is outstanding.
         self._checked_at = inf
@@ -59,6 +60,7 @@ class SlowPeerDetector:
         for link in self._links.awake():
             timer = self._timers[link] = previous_timers.get(link) or AckTimer(self._min_s)
             sending = link.sending
+            # ``held`` has the unacknowledged frames, oldest first.
             oldest_sent_at = sending.held[0].committed_at if sending.held else None
             timer.advance(now, step_s, sending.acked, oldest_sent_at)
             if timer.waited_s >= timer.late_after_s:
@@ -75,7 +77,7 @@ class SlowPeerDetector:
 
         # Keep checking only while some peer owes an acknowledgement or an answer.
         if any(link.sending.held or _owes_answers(link) for link in self._links.awake()):
-            return now
+            return now  # The node's timer then calls again at its next tick.
         self._checked_at = inf
         return inf
 

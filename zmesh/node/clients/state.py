@@ -29,6 +29,7 @@ class StateOperations:
     """
 
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
+        # All classes that serve clients take the same arguments. This one needs only the reference to the current node.
         self._reference = reference
 
     @property
@@ -36,52 +37,54 @@ class StateOperations:
         return self._reference.node().state_host.backend
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
-        given = decode(request.payload, type=StateArguments)
-        # An operation is a read if and only if it is always safe to resend.
+        """Carry out a read or a write, and return its encoded result."""
+        args = decode(request.payload, type=StateArguments)
+        # Operations have no flag for "read". But the reads are exactly those that a client may always send again.
         carry_out = self._read if request.op.rules.resend is ResendRule.ALWAYS else self._write
-        with _encoding_conflicts():
-            return encode(await carry_out(request.op, request.function, given))
+        with _sendable_conflict_errors():
+            return encode(await carry_out(request.op, request.function, args))
 
-    async def _read(self, op: Op, key: str, given: StateArguments) -> object:
+    async def _read(self, op: Op, key: str, args: StateArguments) -> object:
         state = self._state
         match op:
             case Op.CRDT_READ:
-                return await state.crdt(key, given.kind, given.consistency).read(given.name)
+                return await state.crdt(key, args.kind, args.consistency).read(args.name)
             case Op.STRONG_READ:
-                return await state.strong.value(check_state_key(key), _timeout_s(given))
+                return await state.strong.value(check_state_key(key), _timeout_s(args))
             case Op.STRONG_ITEMS:
-                return await state.strong_items(key, _timeout_s(given))
+                return await state.strong_items(key, _timeout_s(args))
             case Op.STATE_GET:
-                return await state.get(key, given.consistency, _timeout_s(given))
+                return await state.get(key, args.consistency, _timeout_s(args))
             case Op.STATE_SIBLINGS:
                 return await state.siblings(key)
         # The remaining operation is ``Op.STATE_KEYS``, whose key is a prefix.
         return await state.keys(key)
 
-    async def _write(self, op: Op, key: str, given: StateArguments) -> object:
+    async def _write(self, op: Op, key: str, args: StateArguments) -> object:
         state = self._state
         written = None
         match op:
             case Op.STRONG_COMMIT:
-                return await state.strong.commit(_checked_txn(given.data), _timeout_s(given), given.fence, given.ttl_s)
+                return await state.strong.commit(_checked_txn(args.data), _timeout_s(args), args.fence, args.ttl_s)
             case Op.CRDT_COUNT:
-                await state.crdt(key, given.kind, given.consistency).count(given.amount)
+                await state.crdt(key, args.kind, args.consistency).count(args.amount)
             case Op.CRDT_PUT:
-                await state.crdt(key, given.kind, given.consistency).put(given.name or b"", given.data, given.ttl_s)
+                await state.crdt(key, args.kind, args.consistency).put(args.name or b"", args.data, args.ttl_s)
             case Op.CRDT_DISCARD:
-                await state.crdt(key, given.kind, given.consistency).discard(given.name)
-            case Op.STATE_PUT if given.state is not None:
-                written = await state.put(given.state, given.seen, given.ttl_s, _timeout_s(given), given.readers)
+                await state.crdt(key, args.kind, args.consistency).discard(args.name)
+            case Op.STATE_PUT if args.state is not None:
+                written = await state.put(args.state, args.seen, args.ttl_s, _timeout_s(args), args.readers)
             case Op.STATE_DELETE:
-                await state.delete(key, given.consistency, _timeout_s(given))
-        if given.consistency in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL):
+                await state.delete(key, args.consistency, _timeout_s(args))
+        if args.consistency in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL):
             await state.flushed()
         return written
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        """Serve a watch, and yield each of its values in encoded form."""
         if request.arguments.get("is_retry"):
             await asyncio.sleep(RETRY_WATCH_S)
-        with _encoding_conflicts():
+        with _sendable_conflict_errors():
             async with aclosing(self._watch(request)) as values:
                 async for value in values:
                     yield encode(value)
@@ -91,22 +94,22 @@ class StateOperations:
 
         The client enforces the watch's timeout, because only the client knows when its reader is waiting.
         """
-        given = decode(request.payload, type=StateArguments)
+        args = decode(request.payload, type=StateArguments)
         key = request.function
         match request.op:
             case Op.CRDT_WATCH:
-                return self._state.crdt(key, given.kind, given.consistency).watch(WatchTimeout())
+                return self._state.crdt(key, args.kind, args.consistency).watch(WatchTimeout())
             case Op.STRONG_WATCH:
                 strong = self._state.strong
-                return strong.watch_value(check_state_key(key), given.since, _timeout_s(given), WatchTimeout())
+                return strong.watch_value(check_state_key(key), args.since, _timeout_s(args), WatchTimeout())
             case Op.STATE_WATCH_KEY:
-                return self._state.watch_key(key, given.consistency, _timeout_s(given), WatchTimeout())
+                return self._state.watch_key(key, args.consistency, _timeout_s(args), WatchTimeout())
         # The remaining operation is ``Op.STATE_WATCH``, whose key is a prefix.
         return self._state.watch(key, WatchTimeout())
 
 
 @contextmanager
-def _encoding_conflicts() -> Iterator[None]:
+def _sendable_conflict_errors() -> Iterator[None]:
     """Prepare a ``ConcurrentWrites`` error that is raised in the block for sending to the client.
 
     Errors are sent as a ``Failure``, which carries only strings, bytes and numbers. So the error's conflicting states
@@ -120,8 +123,8 @@ def _encoding_conflicts() -> Iterator[None]:
         raise
 
 
-def _timeout_s(given: StateArguments) -> float:
-    return TIMEOUT_S if given.timeout_s is None else given.timeout_s
+def _timeout_s(args: StateArguments) -> float:
+    return TIMEOUT_S if args.timeout_s is None else args.timeout_s
 
 
 def _checked_txn(data: bytes) -> Txn:

@@ -1,5 +1,8 @@
 """Session keys, which let many sealed messages to one agent share their public-key operations.
 
+To *seal* data is to encrypt it end to end. The *reader* is the node that may decrypt it. The *purpose* is a string that
+says what the data is for, and the reader must give the same string to open it.
+
 This is envelope encryption with a cached data key. ``Sealer`` encrypts and signs a random key once, for one reader and
 one purpose. Messages are then encrypted with ChaCha20-Poly1305 (RFC 8439), with a counter as the nonce. Every message
 repeats the sealed key, so there is no handshake, and messages can expire or overtake each other.

@@ -16,6 +16,9 @@ Everything unknown is an error, so that a mistake never allows more than was mea
 Each section defines a *party*: a set of machines, roles or agents with the same permissions (see ``rules.py``).
 ``tomllib`` parses the text but reports no line numbers, so ``_LineFinder`` scans the text again for those. ``_Reader``
 then validates the tables, and collects their problems, so that the user sees them together.
+
+An *act* is something that a party can be allowed to do, such as "ask". A *grant* allows one party one act on one
+target: ``may.ask = ["clean"]`` above is one grant.
 """
 
 from __future__ import annotations
@@ -89,7 +92,8 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
     With ``is_signed``, the examples are only counted, since they were checked before the policy was signed.
     """
-    # The import is deferred, because it is slow, and many meshes have no policy.
+    # The import is deferred, because it is slow, and many meshes have no policy. ``load`` imports the module faster,
+    # with the garbage collector off. The statement after it only binds the name.
     load("tomllib")
     import tomllib
 
@@ -183,7 +187,7 @@ T = TypeVar("T")
 
 _TOKENS: Final = re.compile(
     r"""(?P<newline>\n)|(?P<comment>\#[^\n]*)
-    |(?P<long>\"{3}(?:\\.|[^\\])*?\"{3,5}|'{3}.*?'{3,5})
+    |(?P<multiline>\"{3}(?:\\.|[^\\])*?\"{3,5}|'{3}.*?'{3,5})
     |(?P<text>"(?:\\.|[^"\\\n])*"|'[^'\n]*')
     |(?P<word>[A-Za-z0-9_+:-]+)|(?P<sign>[\[\]{}=,.])""",
     re.VERBOSE | re.DOTALL,
@@ -215,7 +219,7 @@ class _LineFinder:
         self._table: KeyPath = ()
         # These are the parts of the dotted key in the current header or statement.
         self._key: list[str] = []
-        self._items = 0
+        self._item_index = 0
         # This many brackets of the current value are open.
         self._depth = 0
         self._is_value = False
@@ -243,12 +247,12 @@ class _LineFinder:
             self.statements[path] = range(self.lines[path], self._line + 1)
         self._key = []
         self._is_value = False
-        self._items = 0
+        self._item_index = 0
 
     def _take_value(self, kind: str, token: str) -> None:
-        if kind in ("text", "long", "word"):
-            self._record_line((*self._table, *self._key, str(self._items)))
-            self._items += 1
+        if kind in ("text", "multiline", "word"):
+            self._record_line((*self._table, *self._key, str(self._item_index)))
+            self._item_index += 1
         elif token in ("[", "{"):
             self._depth += 1
         elif token in ("]", "}"):
@@ -282,7 +286,7 @@ _SPELLINGS: Final = {
     "subscribe": "subscribe-to",
     "subscribe_to": "subscribe-to",
 }
-_SEVERAL: Final = 'quote each one separately, as in ["a", "b"]'
+_SEVERAL_NAMES_ADVICE: Final = 'quote each one separately, as in ["a", "b"]'
 _EVERYTHING: Final = "everything"
 AUDIT_FAILS: Final = "when-audit-fails"
 SEALED: Final = "must-be-sealed"
@@ -324,6 +328,7 @@ class _Reader:
             sealed=self._sealed,
             sealed_groups=self._sealed_groups,
         )
+        # These checks are for the author of a new policy. They must not reject one that is already signed.
         if not self.problems and not is_signed:
             self._check_roles()
             self._check_state_holders(policy)
@@ -457,7 +462,9 @@ class _Reader:
                 self._grant_everything(party, at, value)
             elif key not in KEYS:
                 self._report(at, _unknown(written, [*KEYS, "do"], "", "may."))
-            elif key == "watch" and at not in self._lines:  # ``comment_out_new_rules`` works on whole lines.
+            elif key == "watch" and at not in self._lines:
+                # A key without a recorded line is in an inline table. ``comment_out_new_rules`` could not comment it
+                # out there without the other rules on that line.
                 self._report(at, 'may.watch cannot be inside { }: give each rule its own line: may.watch = ["..."]')
             elif key == "administer":
                 self._grant_administration(party, at, value)
@@ -532,13 +539,14 @@ class _Reader:
             for number, role in enumerate(party.roles):
                 if not NAME_PATTERN.fullmatch(role):
                     text = f"invalid role name {role!r}: " + (
-                        _SEVERAL if "," in role else "use only letters, digits, '.', '_' and '-'"
+                        _SEVERAL_NAMES_ADVICE if "," in role else "use only letters, digits, '.', '_' and '-'"
                     )
                     self._report((party.name, "roles", str(number)), text)
 
     def _check_state_holders(self, policy: Policy) -> None:
         """Check that some machine may read and write everything, and so can hold shared state and locks."""
         uses = [grant for grant in policy.grants if grant.act in STATE_ACTS]
+        # ``has_keeper`` says whether the policy allows any machine to store shared state.
         if uses and not policy.has_keeper:
             text = (
                 f"no machine is allowed to store the keys that {uses[0].party} may {uses[0].act}: grant may.read = "
@@ -566,7 +574,7 @@ def _member_problem(kind: str, text: str) -> str:
         return f"{text!r} in {kind} must be a single name: {reason}"
     if kind == "nodes" and (not NAME_PATTERN.fullmatch(text) or "/" in text):
         if "," in text:
-            return f"{text!r} contains more than one name: {_SEVERAL}"
+            return f"{text!r} contains more than one name: {_SEVERAL_NAMES_ADVICE}"
         return f"{text!r} is not a machine name (see 'zmesh members', and omit any '/...' suffix)"
     if kind == "roles" and len(text) > MAX_ROLE_LENGTH:
         return f"a role name can have at most {MAX_ROLE_LENGTH} characters"

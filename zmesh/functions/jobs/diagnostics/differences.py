@@ -27,6 +27,8 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
     while pending and len(checksums) < MAX_PATHS:
         path, value = pending.popleft()
         if type(value) not in ATOMS:
+            # Split the value in two. Each *column* has all values of one field, and gets a path of its own. The
+            # *skeleton* is what remains without the fields.
             columns: dict[str, list[Any]] = {}
             skeleton = _without_instances(value, columns)
             has_room_for_fields = len(checksums) + len(pending) + len(columns) < MAX_PATHS
@@ -36,6 +38,7 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
         try:
             checksums[path] = zlib.crc32(canonical((path, value)))
         except Mismatch:
+            # A value that cannot be serialized gets no checksum.
             continue
     return checksums
 
@@ -56,4 +59,5 @@ def _without_instances(value: Any, columns: dict[str, list[Any]]) -> Any:
         return value
     for name, part in fields.items():
         columns.setdefault(name, []).append(part)
+    # Drop the type arguments from the name of a generic model, such as "Box[int]".
     return type(value).__name__.partition("[")[0]

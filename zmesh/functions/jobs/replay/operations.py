@@ -1,10 +1,18 @@
 """The operations of a job: running a step, sleeping, asking for input, spawning a job, and awaiting a job.
 
 Each operation has ``perform``, which does the work, and ``restore``, which decodes a recorded result during a replay.
-``Scope`` (``scope.py``) decides which of the two to call, and stores the outcome.
+``Scope`` (``scope.py``) decides which of the two to call, and stores the outcome. ``perform`` returns a pair: the
+encoded result for the job's history, and the value for the job's code.
 
 A long operation also saves its progress, such as a deadline or a retry count, with ``Scope.note_open``. If the worker
 dies, the next attempt finds that entry in the operation's attribute ``opened``, and continues from there.
+
+An operation's ``call`` is the key by which a replay finds it in the history. Its ``title`` appears in ``Job.steps``,
+and its ``label`` in error messages.
+
+Operations use three parts of the current attempt. The ``journal`` writes the history to the Raft store. The ``claim``
+holds the job's record, which users see as its status. The ``slot`` is the job's concurrency slot, which is freed while
+all parts of the job are waiting.
 """
 
 from __future__ import annotations
@@ -63,7 +71,10 @@ Fetch = Callable[[float | None], Awaitable[bytes]]
 
 
 async def _sleep_until(attempt: AttemptContext, deadline: Deadline, store: Callable[[int], None]) -> None:
-    """Sleep without the job's concurrency slot, unless the time has already come. See ``waking_at`` for ``store``."""
+    """Sleep without the job's concurrency slot, unless the time has already come.
+
+    If someone sets the wall clock meanwhile, ``store`` is called to save the corrected deadline in the history.
+    """
     if deadline.pause_s() > 0:
         async with attempt.slot.waiting():
             with attempt.waking_at(deadline, store):
@@ -86,12 +97,14 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 
     The blocked thread does not count against the concurrency limit or the thread pool's size.
     """
+    # ``SERVED`` is set only in the threads that run synchronous functions.
     if SERVED.get() is None:
         yield
         return
     server = scope.attempt.context.server
     scope.attempt.slot.count_waiting_thread(+1)
     try:
+        # Steps have their own thread pool. Only a step's scope has an id.
         with (server.step_threads if scope.id else server.threads).spare_thread():
             yield
     finally:
@@ -179,6 +192,8 @@ class StepOperation(Work):
             value = step.read(data)
         except (TypeError, MessageTooLarge) as error:
             raise Unstorable from error
+        # A snapshot is a self-describing encoding that older workers cannot read. Raising the storage format of the job
+        # keeps them from running it.
         if is_snapshot(data):
             attempt.claim.require_format_5()
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
@@ -204,6 +219,7 @@ class StepOperation(Work):
             while True:
                 if retry_at is not None:
                     await _sleep_until(attempt, retry_at, partial(self._store_retry_time, attempt, failures))
+                # Some pending writes, such as the end of a suspension, must be stored before user code runs again.
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
                 checkpoint = self.step.checkpoint() if self.arguments else NO_CONTENTS
@@ -251,13 +267,16 @@ class StepOperation(Work):
             if attempt.lifecycle.is_over:
                 raise
             is_retry_safe = inner.rewind(error)
+            # A retry would repeat a nested step that has succeeded, but whose result could not be stored.
+            # ``Unstorable`` prevents that retry.
             if not is_retry_safe and isinstance(error, Exception):
                 raise Unstorable from error
             raise
         finally:
-            # The step's own scope has held the job's concurrency slot while the step ran.
+            # Closing the step's scope releases its hold on the slot. Add a hold first, so that the job keeps the slot.
             attempt.slot.hold()
             inner.close()
+        # The step will not run again, so the history of its nested operations need not stay in memory.
         attempt.journal.forget(inner.id)
         return returned
 
@@ -267,6 +286,8 @@ class StepOperation(Work):
 
 
 class SleepOperation(Work):
+    """Sleeps until a recorded deadline, so that a resumed job sleeps only for the remaining time."""
+
     kind = OperationKind.SLEEP
     title = "sleep"
 
@@ -279,7 +300,7 @@ class SleepOperation(Work):
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
         identity = b"sleep %.2f" % seconds if is_round else b"sleep"
-        self.call = Call(identity, identity)
+        self.call = Call(identity, legacy_identity=identity)
         self._seconds = seconds
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
@@ -287,6 +308,7 @@ class SleepOperation(Work):
         if self.opened is None:
             deadline = Deadline.after(attempt.runtime, int(self._seconds * 1000))
             self.ended_ms = deadline.stored_ms
+            # Reaching a new sleep is progress, so earlier crashes no longer count toward ``max_crashes``.
             attempt.claim.update(crashes=0)
             scope.note_open(self, _encode(self.ended_ms))
             await attempt.journal.flush_shielded()
@@ -321,7 +343,7 @@ class InputOperation(Work):
         self.title = question.text
         self.label = question.id or question.text
         if question.id is None:
-            self.call = Call(b"input " + text, b"input " + text)
+            self.call = Call(b"input " + text, legacy_identity=b"input " + text)
         else:
             self.call = Call(b"input id " + question.id.encode())
         self._question = question
@@ -329,9 +351,11 @@ class InputOperation(Work):
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         question = self._question
+        # Without an id from the user, use the name under which the history stores this operation.
         self._id = question.id or self.identity.alias
         self._key = f"{attempt.journal.prefix}{JOB_ANSWER}{self._id}"
         deadline = self._deadline(scope)
+        # Older workers support neither ids nor timeouts of questions, so keep them from running this job.
         if question.id is not None or deadline is not None:
             attempt.claim.require_format_5()
         # If ``context.input`` was called with an id, keep the answer in the store, so that a duplicate answer is

@@ -5,7 +5,7 @@ sender gives each forwarded span (a run of consecutive messages) a unique name, 
 
 A batch without spans is a ``ServerRequest``. All three kinds of request use the wire field ``recalled``, and differ in
 the first character of its first entry. For example, ``["a1:7"]`` recalls the span with that ticket, ``["*a1:8"]`` asks
-for copies, and ``["!a1:9"]`` asks for a pause.
+for copies, and ``["!a1:9"]`` asks for a pause. In the last two, the ticket only matches the answer to its request.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from zmesh.messaging.protocol.durable.sender import RECORD_BYTES
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.runtime import NodeRuntime
 
-ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
-# A span's proof, and its objects in memory, each take about this many bytes.
+# A sender stops using a server that confirms nothing for this long, even if the mesh still considers it alive.
+ANSWER_S: Final = 10.0
+# Each span adds about this many bytes: in a batch for the sender's signature, and in memory for its Python objects.
 SPAN_COST_BYTES: Final = 1024
 # A sender keeps up to this many bytes in memory of what its server has stored but not delivered.
 WINDOW_BYTES: Final = 32 * 1024 * 1024
@@ -43,10 +44,10 @@ class ServerRequest(enum.Enum):
     PAUSE = "!"  # Assign no messages until the sender's next RECALL.
 
     @classmethod
-    def of(cls, ticket: str) -> ServerRequest:
+    def of(cls, entry: str) -> ServerRequest:
         """Return the request that the first entry of ``recalled`` stands for."""
         for request in (cls.SEND_COPIES, cls.PAUSE):
-            if ticket.startswith(request.value):
+            if entry.startswith(request.value):
                 return request
         return cls.RECALL
 
@@ -72,6 +73,8 @@ def add_span(
     batch: ForwardedBatch, stored: StoredSpan, origin: str, headers: dict[str, str] | None, runtime: NodeRuntime
 ) -> None:
     """Append a span and its options to a batch. ``origin`` is the node that first sent the messages."""
+    # ``oldest`` and ``after`` let a receiver detect gaps in the numbering. The server does not read them, so both are
+    # 0.
     options = DurableBatchOptions(
         at=len(batch.spans),
         producer_id=batch.producer_id,

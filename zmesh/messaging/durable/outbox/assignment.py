@@ -5,6 +5,9 @@ member yet, and the backlog's *heirs* are the groups whose members may take them
 
 Each *row* of the outbox holds a *span*, which is a run of consecutive messages. A *sequence* is all rows for one agent
 at one priority. To *ship* a span means to send it to its agent's node.
+
+A span has two forms. A ``StoredSpan``, named ``stored`` or ``row``, has the contents of the row. A ``SentSpan``, named
+``span``, has only the sequence and the range of numbers. ``OutboxSpans.stored`` maps the second to the first.
 """
 
 from __future__ import annotations
@@ -32,17 +35,25 @@ from zmesh.messaging.protocol.durable.effects import SentSpan
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 
-# A hand-over waits this long for the acknowledgements of messages that were sent directly.
+# Before rows are forwarded through another node, the messages that are already on their way to an agent get this long
+# to be acknowledged.
 ARRIVAL_S: Final = 2.0
 
 
 class SpanWriter(Protocol):
     """Adds rows to the outbox. ``DurableOutbox`` implements it."""
 
-    def submit_and_reserve(self, stored: StoredSpan) -> asyncio.Future[Receipt]: ...
-    def submit_span(self, span: SubmittedSpan) -> asyncio.Future[Receipt]: ...
-    def store(self, *, may_wait: bool = True) -> None: ...
-    def number(self, stored: StoredSpan) -> str: ...
+    def submit_and_reserve(self, stored: StoredSpan) -> asyncio.Future[Receipt]:
+        """Like ``submit_span``, and count the work items against their agent's room."""
+
+    def submit_span(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
+        """Add a span to the next commit."""
+
+    def store(self, *, may_wait: bool = True) -> None:
+        """Commit the submitted spans in one transaction. ``may_wait`` allows a short delay."""
+
+    def number(self, stored: StoredSpan) -> str:
+        """Give a span's messages the next numbers of their sequence. Returns the prefix of their ids."""
 
 
 def _copy_for_queue(held: StoredSpan, payloads: list[bytes], target: str) -> StoredSpan:
@@ -78,6 +89,7 @@ class Assigner:
         self._spans = spans
         self._table = spans.table
         self._shipper = shipper
+        # The sender's state machine decides what to send, and knows what each agent's node has acknowledged.
         self._machine = shipper.machine
         # The workload counts the unfinished work items of each agent.
         self._workload = shipper.backlog
@@ -110,7 +122,7 @@ class Assigner:
         return self._locator.reachability(agent_id) is not Reachability.PRESENT
 
     async def drain_and_transfer(self) -> None:
-        """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
+        """Before this node leaves, send all waiting work to the reachable queue members, and wait for their acks."""
         self._workload.is_draining = True
         self.assign_soon()
         while self._is_assigning or self._awaits_ack_of_queue_member():
@@ -141,7 +153,9 @@ class Assigner:
                 # itself drops the spans of groups that have ended.
                 spans_before = len(self._spans.stored)
                 plan = self._work_queue.plan_for_lost_agents()
-                self._is_assignment_due = len(self._spans.stored) < spans_before
+                has_dropped_spans = len(self._spans.stored) < spans_before
+                # This also clears the request that has started the current step.
+                self._is_assignment_due = has_dropped_spans
                 if plan is not None:
                     await self.store_again(plan)
                     if any(span not in self._spans.stored for span, _ in plan.moves):
@@ -163,6 +177,8 @@ class Assigner:
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
         """Assign the next rows of a backlog to its heirs, or drop a page if its group has ended."""
+        # ``progress`` changes whenever rows are read, skipped or removed, and another step is then due. ``ending`` is
+        # set once the group was deleted or replaced.
         progress_before = backlog.progress
         if backlog.ending is not None:
             page = await self.backlogs.heads(backlog, after=0, limit=PAGE_ROWS)
@@ -191,6 +207,7 @@ class Assigner:
             if error is None:
                 for stored, copy in moves:
                     self._spans.held_bytes += copy.payload_bytes
+                    # The senders' receipts now follow the messages under their new numbers, instead of the old ones.
                     self._shipper.receipts.move(sent_span(stored), self._shipper.add(copy))
                     self._shipper.receipts.forget(sent_span(stored))
                     self.backlogs.remove(backlog, stored)
@@ -208,6 +225,7 @@ class Assigner:
             rows = [stored.row for stored, _ in moves]
             await wait_for_callback(lambda done: self._table.move(rows, copies, partial(committed, done)))
         finally:
+            # ``QueueBacklogs.choose`` has reserved room at the members until this commit.
             for copy in copies:
                 self._workload.unreserve(copy.to_agent, len(copy.senders))
 
@@ -285,6 +303,7 @@ class Assigner:
         """Suspend assignments during the block. Yields the unacknowledged spans that may still reach their agents."""
         async with self._pause_lock:
             try:
+                # Let a running step finish first, so that the next wait includes the messages that it ships.
                 await self._wait_for_assignments()
                 await self._wait_for_present_agents()
                 unacked = (span for span in self._spans.stored if span not in self._workload.assigned)

@@ -4,6 +4,9 @@ A publisher may learn of a subscription only after ``join_group`` has returned. 
 between, the subscribing node starts an *exchange* of requests and replies. It reads the publisher's clock, and then
 says when each subscription began. The publisher (``invitations.py``) replies with the message number at which each
 group starts for this node.
+
+In this module, a *group* is a name that messages are published to. A *topic* is what a subscription names on the wire:
+a group or a pattern of groups, as bytes.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ class CatchUp:
         self._unicast = unicast
         self._subscriptions = subscriptions
         self._observers = observers
+        # Each request has a number, its ticket, which the reply repeats.
         self._tickets = count(1)
         self._replies: dict[tuple[str, int], asyncio.Future[CatchUpReply]] = {}
         # These peers need an exchange, or a further one after the current one.
@@ -86,7 +90,8 @@ class CatchUp:
             except TimeoutError:
                 self._due[peer] = None
                 timeout_s = EXCHANGE_TIMEOUT.longer(timeout_s)
-        # A confirmation may run handlers, which cannot be entered from inside a task.
+        # Finishing confirms the subscriptions, which may deliver messages. A handler starts by making its own task the
+        # current one, which asyncio forbids while this task runs. So finish in a plain callback.
         self._runtime.loop.call_soon(self._finish, peer)
 
     def _finish(self, peer: PeerSubscription) -> None:
@@ -104,7 +109,8 @@ class CatchUp:
         if has_observers or self._late_subscriptions(peer):
             ahead_s = await self._read_clock(peer)
             earliest = self._disconnected_at.get((peer.node_id, peer.incarnation), -inf)
-            # The oldest subscription goes first, because the first start that arrives for a group counts.
+            # List the subscriptions again, because they may have changed while the clock was read. The oldest goes
+            # first, because the first start that arrives for a group counts.
             for topic, joined_at in self._late_subscriptions(peer):
                 start_s = max(joined_at, earliest) + ahead_s
                 entries.append((topic, int(start_s * 1e6)))

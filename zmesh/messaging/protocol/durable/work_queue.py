@@ -7,7 +7,7 @@ unreachable for so long that its work goes to another agent. ``zmesh.messaging.d
 
 An item's *target* is the capability or queue group that it was sent to. A *sequence* is the numbered stream of messages
 to one agent at one priority, and a *span* is a range of consecutive messages in it. A message has *ended* once it needs
-no further delivery.
+no further delivery. It is *committed* once the sender's journal has written it to disk.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class WorkBacklog:
         self.is_draining = False  # While the node leaves, the prefetch is unlimited.
         # Older messages are waiting for these members to have room, so newer messages must not take that room.
         self.awaited: set[int] = set()
-        self._reserved: Counter[int] = Counter()  # Counts the messages that are uncommitted, or in a backlog.
+        # This counts the messages that are not in ``spans``: they are uncommitted, or wait for a member of their queue.
+        self._reserved: Counter[int] = Counter()
         self._finished_before: Counter[int] = Counter()  # ``finished`` had these values in the previous period.
 
     def work_of(self, agent_id: int) -> int:
@@ -69,7 +70,7 @@ class WorkBacklog:
             del self.spans[span.to_agent, span.priority, target]
 
     def spans_of(self, to_agent: int, priority: int, last: int = ANY_NUMBER) -> list[SentSpan]:
-        """The spans of one sequence that begin up to the number ``last``, whatever their targets."""
+        """The spans of one sequence for all targets, without those that begin after ``last``, if that is given."""
         found: list[SentSpan] = []
         for (its_agent, its_priority, _), spans in self.spans.items():
             if (its_agent, its_priority) == (to_agent, priority):
@@ -79,7 +80,7 @@ class WorkBacklog:
     def room(self, agent_id: int) -> int:
         """How many more messages a member of a queue may get now. It can be negative."""
         if self.is_draining:
-            return ANY_NUMBER
+            return ANY_NUMBER  # This huge number means "no limit".
         # The current period may have only just begun, so take the better of this period and the previous one.
         finished = max(self.finished[agent_id], self._finished_before[agent_id])
         prefetch = min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH)
