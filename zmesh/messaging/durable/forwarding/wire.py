@@ -73,8 +73,8 @@ def add_span(
     batch: ForwardedBatch, stored: StoredSpan, origin: str, headers: dict[str, str] | None, runtime: NodeRuntime
 ) -> None:
     """Append a span and its options to a batch. ``origin`` is the node that first sent the messages."""
-    # ``oldest`` and ``after`` let a receiver detect gaps in the numbering. The server does not read them, so both are
-    # 0.
+    # ``oldest`` and ``after`` let a receiver detect gaps in the numbering. They are 0 here, because the server
+    # gives the messages new numbers in its own outbox.
     options = DurableBatchOptions(
         at=len(batch.spans),
         producer_id=batch.producer_id,
