@@ -1,7 +1,10 @@
 """``zmesh functions``, which describes the functions of the mesh, and ``zmesh call``, which calls one.
 
 Both work from a function's JSON schemas, so they need none of its code. ``framework/value_parser.py`` turns the typed
-words into arguments.
+words into arguments. ``linked`` resolves the ``$ref`` entries of a schema, and ``alternatives`` splits a union.
+
+Commands yield ``Report(event, lines, fields)``: lines for people, and an event name with fields for ``--json``. Hints
+have no event name. ``beside_output`` sends them to standard error if that is a terminal, and ``is_for_logs`` always.
 """
 
 from __future__ import annotations
@@ -127,6 +130,7 @@ def _delay(text: str) -> float:
         str.lower,
         {"choices": [level.name.lower() for level in MessagePriority]},
     ),
+    # The arguments in a tuple are mutually exclusive.
     (
         Argument("--delay", "with --spawn: start the job after this delay, such as 90s, 15m or 2d", "DURATION", _delay),
         Argument(
@@ -175,43 +179,45 @@ async def call(
 
 async def _call(
     context: CommandContext,
-    typed: str,
+    target: str,
     assignments: Sequence[Assignment],
     files: Mapping[str, bytes],
     idle_timeout: float | None,
 ) -> Reports:
-    """Call a function, and yield its result or its streamed items. ``typed`` is FUNCTION or FUNCTION@NODE."""
+    """Call a function, and yield its result or its streamed items. ``target`` is FUNCTION or FUNCTION@NODE."""
     # The @ could also be part of the function's name. Only a complete registry can tell.
-    if not context.has_agent(Capability(typed)) and "@" in typed:
+    if not context.has_agent(Capability(target)) and "@" in target:
         await context.wait_for_sync()
-    to = msgspec.structs.replace(context.capability_of(typed), choice=Choice.LEAST_OUTSTANDING)
+    to = msgspec.structs.replace(context.capability_of(target), choice=Choice.LEAST_OUTSTANDING)
     name = to.name
     info = await _fetch_description(context, name)
     if info.stream and not context.is_shell:
-        raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {typed}' in a shell")
+        raise UsageError(
+            f"{name} returns a stream, which could block this prompt: run 'zmesh call {target}' in a shell"
+        )
     arguments = arguments_of(name, info.arguments, assignments, files)
     warnings = ignored_fields(info.arguments, arguments) + json_as_text_warnings(info.arguments, assignments, arguments)
     if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
 
     payload = arguments_json(arguments)
-    limit: dict[str, Any] = {"timeout_s": context.timeout_s}
+    timeouts: dict[str, Any] = {"timeout_s": context.timeout_s}
     if info.stream or idle_timeout is not None:
-        limit = {"idle_timeout_s": idle_timeout or context.timeout_s}
+        timeouts = {"idle_timeout_s": idle_timeout or context.timeout_s}
     try:
         async with context.agent() as agent:
             if not info.stream:
-                answer = await agent.request(to, payload, on_progress=context.show_progress, **limit)
+                answer = await agent.request(to, payload, on_progress=context.show_progress, **timeouts)
                 yield result_report("result", info.result, answer.payload)
                 return
-            async with agent.stream(to, payload, on_progress=context.show_progress, **limit) as items:
+            async with agent.stream(to, payload, on_progress=context.show_progress, **timeouts) as items:
                 async for item in items:
                     yield result_report("item", info.result, item)
     except RequestTimeout as error:
         from zmesh.gateway.services.functions import describe_timeout
 
         worker = None if error.agent_id is None else context.network.registry.home_of(error.agent_id)
-        text = describe_timeout(name if worker is None else f"{name} on {worker}", error, limit.get("timeout_s"))
+        text = describe_timeout(name if worker is None else f"{name} on {worker}", error, timeouts.get("timeout_s"))
         raise RequestTimeout(f"{text} (to wait longer, use 'zmesh call --timeout SECONDS')") from None
     except HandlerFailed as error:
         if error.error_type == "InvalidArguments":
@@ -253,6 +259,7 @@ async def _spawn(
         yield Report("", warnings, beside_output=True, is_for_logs=True)
 
     job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
+    # ``found`` is the job's status at the time of the spawn.
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
@@ -289,6 +296,7 @@ async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo
     from zmesh.functions.catalog import unknown_function
     from zmesh.gateway.services.functions import denial_of
 
+    # Check that the policy allows calling the function. None stands for this node's own roles.
     context.network.check_roles(None, zmesh.security.Act.ASK, name)
     if not context.has_agent(Capability(name)):
         await context.wait_for_sync()
@@ -379,11 +387,11 @@ def type_name(schema: object, outer: tuple[int, ...] = ()) -> str:
         return "Any"
     if id(schema) in outer or len(outer) > NAMED_LEVELS:
         return "..."
-    names = (_member_name(member, (*outer, id(schema))) for member in alternatives(linked(schema)))
+    names = (_alternative_name(member, (*outer, id(schema))) for member in alternatives(linked(schema)))
     return " | ".join(dict.fromkeys(names))
 
 
-def _member_name(schema: Schema, outer: tuple[int, ...]) -> str:
+def _alternative_name(schema: Schema, outer: tuple[int, ...]) -> str:
     """Write one alternative of a union as a Python annotation."""
     choices = [schema["const"]] if "const" in schema else schema.get("enum")
     if choices:
@@ -441,10 +449,10 @@ def _job_options(options: Mapping[str, Any]) -> Iterator[str]:
 
 def members_of(schema: Schema, level: int) -> Iterator[str]:
     """A line for each field of the classes in a schema. A class from its ``$defs`` is described once."""
-    return _members(linked(schema), level, set())
+    return _field_lines(linked(schema), level, set())
 
 
-def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
+def _field_lines(schema: object, level: int, seen: set[int]) -> Iterator[str]:
     """Describe fields recursively. ``level`` is the indentation, and ``seen`` has the ids of described schemas."""
     if not isinstance(schema, dict) or level > SHOWN_LEVELS:
         return
@@ -453,14 +461,14 @@ def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
         if not parts or id(parts) in seen:
             continue
         seen.add(id(parts))
-        yield from _members(member.get("items"), level, seen)
+        yield from _field_lines(member.get("items"), level, seen)
         for name, field in member.get("properties", {}).items():
             remarks = _remarks(field)
             line = "  " * level + _parameter(name, member)
             if remarks:
                 line += f"  # {remarks}"
             yield line
-            yield from _members(field, level + 1, seen)
+            yield from _field_lines(field, level + 1, seen)
 
 
 def _remarks(field: Schema) -> str:

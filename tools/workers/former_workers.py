@@ -39,6 +39,7 @@ class FormerWorkers:
     def __init__(self, network: AgentNetwork, settings: NodeSettings, is_used: Callable[[str], bool]) -> None:
         """``is_used(name)`` returns whether a regular worker has that name, or is about to take it."""
         self._network = network
+        # ``agent`` lists the user's modules, which a delivery process must not load.
         self._settings = dataclasses.replace(settings, agent=(), worker_memory_limit=None)
         self._is_used = is_used
         self._keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
@@ -54,6 +55,7 @@ class FormerWorkers:
             while True:
                 self.workers_changed.clear()
                 journals = await asyncio.to_thread(self._keystore.journals)
+                # The number is 0 for a name that belongs to no worker of this node.
                 own_workers = [name for name in journals if worker_number(self._network.node_id, name) > 0]
                 unused = [name for name in own_workers if not self._is_used(name)]
                 for name in unused:
@@ -82,6 +84,7 @@ class FormerWorkers:
             return
         if not await asyncio.to_thread(holds_messages, path, with_received=True):
             self._empty_versions[name] = version
+        # Check again, because a regular worker may have taken the name during the waits above.
         elif not self._is_used(name):
             self._deliveries[name] = asyncio.ensure_future(self._deliver(name, path))
 
@@ -109,6 +112,7 @@ class FormerWorkers:
         # The process imports no user code, so it needs no working directory. It has no number in the pool either.
         load = Load(settings, label, shares_prompt=False, directory=WorkingDirectory(resolved=b"", linked=b""))
         process = WorkerProcess(number=0, name=name, load=load)
+        # All workers of a mesh derive the same PYTHONHASHSEED from the key of its handshake port.
         hash_seed = seed_of(node_of(self._network).home.identity.gate_public)
         fork_server = ForkServer(hash_seed, prompt=None)
         watching = asyncio.ensure_future(process.watch(fork_server))
@@ -122,7 +126,7 @@ class FormerWorkers:
         finally:
             process.request_stop(skips_grace_period=True)
             await process.kill_after(STOP_TIMEOUT_S)
-            await cancelled(watching)
+            await cancelled(watching)  # This cancels the task, and waits for it.
             await fork_server.close()
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(pid_file.unlink)

@@ -35,6 +35,7 @@ class WorkingDirectory(NamedTuple):
         A shell keeps the link in ``PWD``. systemd does not, so this also looks for a link named ``current``.
         """
         here = Path.cwd()
+        # ``PWD`` is normally absolute, and then replaces ``here`` in this join.
         candidates = [here / os.environ.get("PWD", "")]
         for parent in here.parents:
             with suppress(OSError, ValueError):
@@ -42,6 +43,7 @@ class WorkingDirectory(NamedTuple):
                 if not parent.stat().st_mode & stat.S_ISVTX:
                     link = parent / "current"
                     release = os.path.realpath(link)
+                    # ``relative_to`` raises ``ValueError`` if the working directory is outside the link's target.
                     candidates.append(link / here.relative_to(release))
         links = (path for path in candidates if path != here and os.path.realpath(path) == str(here))
         return cls(resolved=bytes(here), linked=bytes(next(links, here)))

@@ -30,7 +30,7 @@ UNKNOWN: Final = "an unknown address"
 # For each kind of incident, the log remembers at most this many sources (node names or addresses). Without a limit, an
 # attacker could exhaust memory by connecting from many addresses.
 MAX_SOURCES: Final = 1024
-# ``Incident.count`` has this value for a quiet fault, which is listed as a problem but has not been reported.
+# ``Incident.count`` has this value for a fault that is listed as a problem, but not logged (``begin(is_quiet=True)``).
 _NOT_REPORTED: Final = 0
 
 
@@ -426,7 +426,7 @@ class IncidentLog:
     ``symptom``. While either node has such a ``Shortage``, the log shows the shortage instead of the guess. If an
     ongoing fault outlasts the shortage, ``diagnose_again`` reports the guess after all.
 
-    Only ``problems`` and ``counts`` are thread-safe.
+    Only the methods ``problems`` and ``counts`` are thread-safe.
     """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
@@ -506,7 +506,8 @@ class IncidentLog:
         lasting = self._lasting.setdefault(kind, {})
         listed = lasting.get(source)
 
-        # Decide what the operator sees: the fault itself, or a shortage that would explain it.
+        # Decide what the operator sees: the fault itself, or a shortage that would explain it. A fault is always stored
+        # under ``kind``, but ``listed.kind`` is what was shown: for example, OVERLOADED in place of ONE_SIDED.
         if listed is not None and listed.kind == kind:
             # The fault is already listed as itself, and a later shortage cannot have caused it.
             shown_kind = kind

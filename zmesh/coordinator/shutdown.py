@@ -45,6 +45,8 @@ class GracePeriod:
     4. Wait until no handler and no job is running. That work may call keyed agents, so the node keeps the keys that no
        other node takes over.
     5. Give up those keys too, and wait for their agents to stop.
+
+    Keys are owned in groups, called *slots*. ``keep_last_keys`` switches between steps 4 and 5.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
@@ -77,11 +79,13 @@ class GracePeriod:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at):
                     await self._wait_for_callers()
-            # Wait for calls and jobs first. ``_running`` also counts the slots of keyed agents, which stay for now.
+            # Step 4: ``_running`` counts work plus owned slots, so it equals the slots once all work has ended.
             await _wait_until(lambda: self._running(coordination) == owned_slots(coordination), ends_at - loop.time())
         finally:
             keep_last_keys(coordination, is_on=False)
+        # Step 5 gets the rest of the grace period.
         await _wait_until(lambda: not self._running(coordination), ends_at - loop.time())
+        # If no time was left, the keyed agents still get a moment to stop.
         await _wait_until(lambda: not owned_slots(coordination), min(grace_s, LATE_KEYS_S))
         if (running := self._running(coordination) - owned_slots(coordination)) > 0:
             logger.warning(
@@ -108,6 +112,7 @@ class GracePeriod:
         keep_last_keys(coordination, is_on=True)
         # Running work may need a function that only this node serves, so keep this node available for its own calls.
         self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
+        # Announce that this node is in maintenance.
         self._drainer.set(True)
 
     async def _wait_for_callers(self) -> None:

@@ -57,9 +57,11 @@ FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
 }
+# These fields of ``Statistics`` are exported as counters.
 COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large", "jobs_done", "jobs_failed")
 # These counters are renamed, because the name of a Prometheus metric should end with its unit.
-BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}
+RENAMED_COUNTERS: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}
+# This maps each field of ``Statistics`` that is exported as a gauge to its help text.
 GAUGES: Final[Mapping[str, str]] = {
     "handlers_running": "Handlers that are currently running.",
     "messages_queued": "Messages queued on this node for a handler or a reader.",
@@ -79,6 +81,7 @@ REFUSALS: Final[Mapping[str, str]] = {
     "refused_if_enforced": "observed_policy",
     "refused_connections": "connection",
 }
+# This maps kinds of incidents to their values for the ``fault`` label in ``zmesh_audit_faults``.
 AUDIT_FAULTS: Final[Mapping[str, str]] = {
     IncidentKind.AUDIT_CHANGED: "damaged",
     IncidentKind.AUDIT_FAILED: "not_written",
@@ -89,6 +92,7 @@ EXPIRING_MS: Final = 60 * 86_400_000
 MAX_EXPIRING: Final = 20
 # The list of expiring certificates is cached for this long. Building the list costs one signature check per machine.
 INVENTORY_CACHE_MS: Final = 60_000
+# This maps fields of ``Statistics`` to (metric name, help text).
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "Event-loop lag."),
@@ -107,6 +111,7 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
     await _ask_store_node(network)
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
+            # The store's client remembers this measurement, and ``_store_usage`` reads it from there.
             await network.state.strong_usage()
             return await network.jobs.counts()
     except (NetworkError, TimeoutError):
@@ -195,7 +200,7 @@ class MeshCollector(Collector):
     def _collect_from_outside(self) -> list[Metric]:
         answer: Future[list[Metric]] = Future()
 
-        def work(_: object) -> None:
+        def deliver_metrics(_: object) -> None:
             try:
                 answer.set_result(_metrics(self._network, self._jobs))
             except Exception as error:  # noqa: BLE001  # The error is raised again in the calling thread.
@@ -203,74 +208,79 @@ class MeshCollector(Collector):
 
         if self._loop.is_closed():
             return []
-        self._loop.call_soon_threadsafe(lambda: self._count_jobs().add_done_callback(work))
+        self._loop.call_soon_threadsafe(lambda: self._count_jobs().add_done_callback(deliver_metrics))
         return answer.result(LOOP_TIMEOUT_S)
 
 
 def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
     if not network.is_joined:
         return []
-    # Every metric has these labels. The functions below take them as their parameter ``node``.
-    node = {"node_id": network.node_id}
+    # Every metric has these labels.
+    base_labels = {"node_id": network.node_id}
     statistics = network.statistics()
-    store = _store_reports.get(network)
+    store_report = _store_reports.get(network)
     return [
-        *_about(network, node),
-        *_counters(statistics, node),
-        *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
-        *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
+        *_about(network, base_labels),
+        *_counters(statistics, base_labels),
+        *(_gauge(_gauge_name(name), text, getattr(statistics, name), base_labels) for name, text in GAUGES.items()),
+        *(_histogram(*about, getattr(statistics, name), base_labels) for name, about in HISTOGRAMS.items()),
         # ``_tokens`` also updates the node's problems, so it must come before ``_problems``.
-        _tokens(network, node),
-        *_problems(network, store, node),
-        *_refusals(network, statistics, node),
-        *_audit(network, node),
-        *_certificates(network, node),
-        *_members(network, node),
-        *_strong_store(statistics, store, node),
-        *_store_usage(network, node),
-        *_jobs(jobs, node),
-        *_disk(network, node),
+        _tokens(network, base_labels),
+        *_problems(network, store_report, base_labels),
+        *_refusals(network, statistics, base_labels),
+        *_audit(network, base_labels),
+        *_certificates(network, base_labels),
+        *_members(network, base_labels),
+        *_strong_store(statistics, store_report, base_labels),
+        *_store_usage(network, base_labels),
+        *_jobs(jobs, base_labels),
+        *_disk(network, base_labels),
     ]
 
 
-def _about(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _about(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     info = network.info()
-    about = InfoMetricFamily("zmesh_node", "The node, its mesh and its version.", labels=list(node))
-    about.add_metric(list(node.values()), {"mesh": info.mesh, "version": __version__})
+    about = InfoMetricFamily("zmesh_node", "The node, its mesh and its version.", labels=list(base_labels))
+    about.add_metric(list(base_labels.values()), {"mesh": info.mesh, "version": __version__})
     yield about
+    # An incarnation is a start time in milliseconds.
     yield _gauge(
-        "zmesh_start_time_seconds", "When the node joined, as a Unix timestamp.", info.incarnation / 1000, node
+        "zmesh_start_time_seconds", "When the node joined, as a Unix timestamp.", info.incarnation / 1000, base_labels
     )
 
 
-def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
+def _counters(statistics: Statistics, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     """Yield metrics for the fields of ``statistics`` that are listed in ``COUNTERS``."""
     families = {
-        prefix: CounterMetricFamily(name, text, labels=[*node, label])
+        prefix: CounterMetricFamily(name, text, labels=[*base_labels, label])
         for prefix, (name, label, text) in FAMILIES.items()
     }
     for name in COUNTERS:
         value = getattr(statistics, name)
         prefix = next((prefix for prefix in FAMILIES if name.startswith(prefix)), None)
         if prefix is not None:
-            families[prefix].add_metric([*node.values(), name.removeprefix(prefix)], value)
+            families[prefix].add_metric([*base_labels.values(), name.removeprefix(prefix)], value)
             continue
         text = f"{name} of AgentNetwork.statistics()."
-        counter = CounterMetricFamily(f"zmesh_{BYTES.get(name, name)}", text, labels=list(node))
-        counter.add_metric(list(node.values()), value)
+        counter = CounterMetricFamily(f"zmesh_{RENAMED_COUNTERS.get(name, name)}", text, labels=list(base_labels))
+        counter.add_metric(list(base_labels.values()), value)
         yield counter
     yield from families.values()
 
 
-def _problems(network: AgentNetwork, store: NodeActivity | None, node: Mapping[str, str]) -> Iterator[Metric]:
+def _problems(
+    network: AgentNetwork, store_report: NodeActivity | None, base_labels: Mapping[str, str]
+) -> Iterator[Metric]:
     """Count the ongoing problems by kind. Kinds without a problem get no series, because there are so many kinds."""
-    family = GaugeMetricFamily("zmesh_problems", "Ongoing problems of the node, by kind.", labels=[*node, "kind"])
+    family = GaugeMetricFamily(
+        "zmesh_problems", "Ongoing problems of the node, by kind.", labels=[*base_labels, "kind"]
+    )
     counts = Counter(problem.kind for problem in network.problems())
-    # Both nodes report some faults, such as a full disk. The union counts those once.
-    if store is not None:
-        counts |= Counter(problem.kind for problem in store.problems or ())
+    # This node and the store node both report some faults, such as a full disk. The union counts those once.
+    if store_report is not None:
+        counts |= Counter(problem.kind for problem in store_report.problems or ())
     for kind, count in counts.items():
-        family.add_metric([*node.values(), kind], count)
+        family.add_metric([*base_labels.values(), kind], count)
     yield family
 
 
@@ -278,27 +288,31 @@ def _gauge_name(field: str) -> str:
     return "zmesh_" + re.sub(r"_s$", "_seconds", field.removeprefix("is_"))
 
 
-def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
+def _refusals(network: AgentNetwork, statistics: Statistics, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     """Count refusals by cause. Each series starts at 0, so that Prometheus sees the first refusal as an increase."""
     family = CounterMetricFamily(
-        "zmesh_refusals", "Requests and connections that this node has refused, by cause.", labels=[*node, "cause"]
+        "zmesh_refusals",
+        "Requests and connections that this node has refused, by cause.",
+        labels=[*base_labels, "cause"],
     )
     for name, cause in REFUSALS.items():
-        family.add_metric([*node.values(), cause], getattr(statistics, name))
+        family.add_metric([*base_labels.values(), cause], getattr(statistics, name))
+    # A *door* is the frontend that a client has used, such as "http", "zeromq" or "command".
     text = "Gateway requests and commands that were refused."
-    by_frontend = CounterMetricFamily("zmesh_door_refusals", text, labels=[*node, "door", "cause"])
+    by_frontend = CounterMetricFamily("zmesh_door_refusals", text, labels=[*base_labels, "door", "cause"])
     counts = network.refusals_by_door()
     for (frontend, cause), count in counts.items():
-        by_frontend.add_metric([*node.values(), frontend, cause], count)
+        by_frontend.add_metric([*base_labels.values(), frontend, cause], count)
+    # Invalid tokens and exceeded token limits also appear in ``zmesh_refusals``, summed over all doors.
     for name, cause in (("token", "token"), ("token_limits", "limits")):
         total = sum(count for (_, counted_cause), count in counts.items() if counted_cause == cause)
-        family.add_metric([*node.values(), name], total)
+        family.add_metric([*base_labels.values(), name], total)
     yield from (family, by_frontend)
 
 
-def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metric]:
+def _jobs(counts: Sequence[JobCounts], base_labels: Mapping[str, str]) -> Iterator[Metric]:
     """Yield the job metrics. Every node reports the counts of the whole mesh."""
-    labels = [*node, "function"]
+    labels = [*base_labels, "function"]
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
     stuck = GaugeMetricFamily("zmesh_jobs_stuck", "Unfinished jobs that cannot continue.", labels=labels)
@@ -309,10 +323,10 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     size = GaugeMetricFamily("zmesh_job_queue_bytes", "Size of a function's unfinished jobs.", labels=labels)
     limit = GaugeMetricFamily("zmesh_job_queue_limit_bytes", "Size at which a queue refuses jobs.", labels=labels)
 
-    # If there are too many functions, keep those whose jobs cannot continue.
+    # If there are too many functions, keep those with an ``obstacle``: a reason why their jobs cannot continue.
     stuck_first = sorted(counts, key=lambda queue: not queue.obstacle)
     for queue in stuck_first[:MAX_FUNCTIONS]:
-        values = [*node.values(), queue.function]
+        values = [*base_labels.values(), queue.function]
         for state in JobState:
             jobs.add_metric([*values, state.value], getattr(queue, state.value))
         workers.add_metric(values, queue.workers)
@@ -326,39 +340,39 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     yield from (jobs, workers, delayed, stuck, without_worker, size, limit)
 
 
-def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    family = GaugeMetricFamily("zmesh_audit_faults", "Ongoing audit log problems.", labels=[*node, "fault"])
+def _audit(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
+    family = GaugeMetricFamily("zmesh_audit_faults", "Ongoing audit log problems.", labels=[*base_labels, "fault"])
     counts = Counter(problem.kind for problem in network.problems())
     for kind, fault in AUDIT_FAULTS.items():
-        family.add_metric([*node.values(), fault], counts[kind])
+        family.add_metric([*base_labels.values(), fault], counts[kind])
     yield family
 
 
-def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _certificates(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     info = network.info()
     now = now_ms()
     text = "Time until this node's certificate expires."
-    yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
+    yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, base_labels)
     text = "Time until a machine's certificate expires, if that is soon. Only reported by CA machines."
-    family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*node, "machine"])
-    # ``_expiring`` is cached by its arguments, so rounding the time down gives the cache its lifetime.
+    family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*base_labels, "machine"])
+    # ``_expiring_certificates`` is cached by its arguments, so rounding the time down gives the cache its lifetime.
     rounded_now = now - now % INVENTORY_CACHE_MS
-    for machine, end_ms in _expiring(network.config.home, info.mesh, rounded_now).items():
-        family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
+    for machine, end_ms in _expiring_certificates(network.config.home, info.mesh, rounded_now).items():
+        family.add_metric([*base_labels.values(), machine], (end_ms - now) / 1000)
     yield family
 
 
-def _tokens(network: AgentNetwork, node: Mapping[str, str]) -> Metric:
+def _tokens(network: AgentNetwork, base_labels: Mapping[str, str]) -> Metric:
     text = "Time until a token or ZeroMQ key that is in use expires, if that is soon."
-    family = GaugeMetricFamily("zmesh_token_left_seconds", text, labels=[*node, "token", "lifetime"])
+    family = GaugeMetricFamily("zmesh_token_left_seconds", text, labels=[*base_labels, "token", "lifetime"])
     for token in expiring_tokens(network)[:MAX_EXPIRING]:
         lifetime = "short" if token.is_short_lived else "long"
-        family.add_metric([*node.values(), token.name, lifetime], token.left_ms / 1000)
+        family.add_metric([*base_labels.values(), token.name, lifetime], token.left_ms / 1000)
     return family
 
 
 @lru_cache(maxsize=8)
-def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
+def _expiring_certificates(home: Path, mesh: str, now: int) -> dict[str, int]:
     """Return the expiry time of each machine whose latest certificate expires soon, or has expired."""
     keystore = Keystore(home, mesh)
     try:
@@ -366,6 +380,7 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
     except KeystoreError:
         # Omit this metric if the keystore is unreadable or, as in a simulation, does not exist.
         return {}
+    # An entry with a ``home`` is only a second name of another machine.
     members = [machine for machine in machines if machine.expires_ms and not (machine.is_revoked or machine.home)]
     # If a name occurs several times, its latest expiry comes last, and wins.
     members.sort(key=lambda machine: machine.expires_ms)
@@ -375,56 +390,65 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
     return {name: ends[name] for _, name in soon[:MAX_EXPIRING]}
 
 
-def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _members(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     """Yield gauges for relayed nodes, for CPU overload, and for the number of nodes and agents in each state."""
     listed = network.registry.nodes()
     present = (member for member in listed if member.status is not NodeStatus.DISCONNECTED)
     relayed = sum(1 for member in present if network.node_id in member.relays)
     yield _gauge(
-        "zmesh_relay_guests", "Nodes that are not directly reachable, and use this node as their relay.", relayed, node
+        "zmesh_relay_guests",
+        "Nodes that are not directly reachable, and use this node as their relay.",
+        relayed,
+        base_labels,
     )
     slowdown = node_of(network).control.statistics().slowdown
-    yield _gauge("zmesh_overload_ratio", "The factor by which CPU overload delays failure detection.", slowdown, node)
+    yield _gauge(
+        "zmesh_overload_ratio", "The factor by which CPU overload delays failure detection.", slowdown, base_labels
+    )
     nodes = Counter(member.status for member in listed if not (member.is_client or member.has_left))
     agents = Counter(agent.status for agent in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):
-        family = GaugeMetricFamily(f"zmesh_{name}", f"{name.title()} of the mesh, by state.", labels=[*node, "status"])
+        family = GaugeMetricFamily(
+            f"zmesh_{name}", f"{name.title()} of the mesh, by state.", labels=[*base_labels, "status"]
+        )
         for status in NodeStatus:
-            family.add_metric([*node.values(), status.value], found[status])
+            family.add_metric([*base_labels.values(), status.value], found[status])
         yield family
 
 
-def _strong_store(statistics: Statistics, store: NodeActivity | None, node: Mapping[str, str]) -> Iterator[Metric]:
-    if store is not None and not (statistics.is_strong_leader or statistics.is_strong_follower):
-        statistics = store.statistics
+def _strong_store(
+    statistics: Statistics, store_report: NodeActivity | None, base_labels: Mapping[str, str]
+) -> Iterator[Metric]:
+    if store_report is not None and not (statistics.is_strong_leader or statistics.is_strong_follower):
+        statistics = store_report.statistics
     text = "The role in the Raft store of the node, or of its machine's store node."
-    family = GaugeMetricFamily("zmesh_strong_members", text, labels=[*node, "role"])
+    family = GaugeMetricFamily("zmesh_strong_members", text, labels=[*base_labels, "role"])
     for role in ("leader", "follower", "leaderless"):
-        family.add_metric([*node.values(), role], getattr(statistics, f"is_strong_{role}"))
+        family.add_metric([*base_labels.values(), role], getattr(statistics, f"is_strong_{role}"))
     yield family
 
 
-def _store_usage(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _store_usage(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     usage = node_of(network).state_host.strong.client.budget.usage
-    yield _gauge("zmesh_store_bytes", "Size of the Raft store or etcd.", usage.used_bytes, node)
-    yield _gauge("zmesh_store_limit_bytes", "Size at which the store refuses new work.", usage.limit_bytes, node)
+    yield _gauge("zmesh_store_bytes", "Size of the Raft store or etcd.", usage.used_bytes, base_labels)
+    yield _gauge("zmesh_store_limit_bytes", "Size at which the store refuses new work.", usage.limit_bytes, base_labels)
 
 
-def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _disk(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:
     """Yield the sizes of the node's files, and the free space on their disk."""
     home = network.config.home
-    family = GaugeMetricFamily("zmesh_disk_bytes", "Size of the node's files.", labels=[*node, "content"])
+    family = GaugeMetricFamily("zmesh_disk_bytes", "Size of the node's files.", labels=[*base_labels, "content"])
     store = _store_node(network)
     replicas = () if store is None else store.replicas or ()
     for content, paths in _files(Keystore(home, network.info().mesh), network.node_id, replicas).items():
         size = sum(_size(path) + _size(path.with_name(f"{path.name}-wal")) for path in paths)
-        family.add_metric([*node.values(), content], size)
+        family.add_metric([*base_labels.values(), content], size)
     yield family
     try:
         free = shutil.disk_usage(home).free
     except OSError:
         return  # A simulated node has no disk.
-    yield _gauge("zmesh_disk_free_bytes", "Free disk space in the node's data directory.", free, node)
+    yield _gauge("zmesh_disk_free_bytes", "Free disk space in the node's data directory.", free, base_labels)
 
 
 def _files(keystore: Keystore, node_id: str, replicas: Sequence[str]) -> dict[str, list[Path]]:
@@ -448,19 +472,19 @@ def _size(path: Path) -> int:
         return 0
 
 
-def _gauge(name: str, text: str, value: float, node: Mapping[str, str]) -> Metric:
-    gauge = GaugeMetricFamily(name, text, labels=list(node))
-    gauge.add_metric(list(node.values()), value)
+def _gauge(name: str, text: str, value: float, base_labels: Mapping[str, str]) -> Metric:
+    gauge = GaugeMetricFamily(name, text, labels=list(base_labels))
+    gauge.add_metric(list(base_labels.values()), value)
     return gauge
 
 
-def _histogram(name: str, text: str, durations: Durations, node: Mapping[str, str]) -> Metric:
+def _histogram(name: str, text: str, durations: Durations, base_labels: Mapping[str, str]) -> Metric:
     """Convert to a histogram with cumulative buckets, as Prometheus requires."""
-    passed = 0
+    cumulative = 0
     buckets = []
     for bound, count in zip((*map(str, durations.bounds_s), "+Inf"), durations.counts, strict=True):
-        passed += count
-        buckets.append((bound, float(passed)))
-    histogram = HistogramMetricFamily(name, text, labels=list(node))
-    histogram.add_metric(list(node.values()), buckets, durations.total_s)
+        cumulative += count
+        buckets.append((bound, float(cumulative)))
+    histogram = HistogramMetricFamily(name, text, labels=list(base_labels))
+    histogram.add_metric(list(base_labels.values()), buckets, durations.total_s)
     return histogram

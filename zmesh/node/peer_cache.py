@@ -84,13 +84,15 @@ class PeerCache:
         - ``awaited`` returns the nodes that have been found, but are not in the registry yet.
         - ``has_met_anybody`` returns whether a handshake has succeeded.
         """
+        # ``home`` accesses the node's files. Its ``addresses`` come from the join string, and ``remembered()`` returns
+        # those that this cache has stored.
         self._home = home
         self._registry = registry
         self._node_id = node_id
         self._dial = dial
         self._dial_local_nodes = dial_local_nodes
         self._wakeup = wakeup
-        self._is_listed = is_listed
+        self._is_dialled_by_local_nodes = is_listed
         self._incidents = incidents
         self._connecting_nodes = awaited
         self._has_met_anybody = has_met_anybody
@@ -125,7 +127,10 @@ class PeerCache:
     async def _run(self) -> None:
         # Store the addresses of the join string at once. After a crash, nobody would have that string any more.
         if not self._stored_addresses and self._home.addresses:
+            # ``finished`` completes the write even if this task is cancelled.
             await finished(self._save())
+        # Give the seed a head start if the cache has nobody else to dial, or if the mesh is large enough to split into
+        # many groups (see ``_wait_for_seed``).
         knows_only_seeds = self._stored_addresses == self._home.addresses
         knows_many = len(self._stored_addresses) > DIALLED_AT_ONCE
         if self._has_bootstrap and (knows_many or knows_only_seeds):
@@ -172,8 +177,8 @@ class PeerCache:
             next_batch_s = elapsed_s + backoff_s
             while elapsed_s < next_batch_s:
                 has_local_nodes = self._dial_local_nodes()
-                # A listed node need not scan for new nodes on its machine, because those dial it when they start.
-                must_scan = has_local_nodes or not self._is_listed
+                # There is no need to scan for new nodes on this machine if those dial this one when they start.
+                must_scan = has_local_nodes or not self._is_dialled_by_local_nodes
                 timeout_s = min(backoff_s, SCAN_INTERVAL_S) if must_scan else next_batch_s - elapsed_s
                 if await self._registry.table.wait_at_most(self._has_peers, timeout_s, "no other node appeared"):
                     return
@@ -198,7 +203,7 @@ class PeerCache:
         chosen = [self._stored_addresses[position % count] for position in positions]
         self._next_to_dial = (self._next_to_dial + len(chosen)) % count
         logger.debug("trying cached peer addresses: %s", ", ".join(chosen))
-        self._dial([parse_peer_address(address) for address in chosen], False)
+        self._dial([parse_peer_address(address) for address in chosen], False)  # Not persistent: this class retries.
 
     def _report_alone(self, waited_s: float) -> None:
         count = len(self._stored_addresses)
@@ -226,7 +231,7 @@ class PeerCache:
             return False
         self._next_to_dial += 1
         address = absent[self._next_to_dial % len(absent)]
-        self._dial([parse_peer_address(address)], False)
+        self._dial([parse_peer_address(address)], False)  # Not persistent: this class retries.
         return True
 
     def _absent_among(self, names: Iterable[str]) -> list[str]:

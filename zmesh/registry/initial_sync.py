@@ -61,8 +61,9 @@ class InitialSync:
         """Start the timeouts of both stages.
 
         ``count_expected`` returns how many other nodes there should be, and whether they run on this machine. It is
-        called only when needed. ``awaited`` returns the nodes that the control plane has found, but not reported yet.
+        called only when needed. ``awaited`` returns the nodes that the control plane has found, but the registry lacks.
         ``stalled`` returns the names or addresses of nodes that are known to run, but do not answer.
+        ``least_wait_s`` replaces ``SLOW_PEER_TIMEOUT_S`` and ``SUBSCRIBERS_STARTUP_S`` if it is longer.
         """
         self._registry = registry
         self._count_expected = count_expected
@@ -126,7 +127,7 @@ class InitialSync:
         self._recount_at = now + recount_s
 
     def _are_expected_listed(self) -> bool:
-        other_nodes = len(self._registry.records_up()) - 1
+        other_nodes = len(self._registry.records_up()) - 1  # The registry also lists this node.
         return other_nodes >= self._expected
 
     def _may_still_answer(self, now: float) -> bool:
@@ -191,8 +192,10 @@ class InitialSync:
 
     def _ended_without_timeout(self) -> bool:
         """Whether the sync has ended because all expected nodes are listed, and not because of a timeout."""
+        # The meeting has timed out if expected nodes are absent, and no gossip stage has followed it.
         if self._gossip_ends_at is None and not self._are_expected_listed():
             return False
+        # The gossip stage has timed out if a node that it waited for is still awaited.
         if not self._unreported:
             return True
         return self._unreported.isdisjoint(self._awaited())

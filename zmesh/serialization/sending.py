@@ -15,7 +15,15 @@ The list has the declared class, the instance's class and bases, and the fields 
 that is not a map can only be *tagged*: wrapped in a map that names its member of the union.
 
 The functions here never modify a value. They return the same object if it needs no names, so ``converted is value``
-means "unchanged". ``kind`` is a node of the declared type (see ``graph.py``).
+means "unchanged". ``kind`` is a node of the declared type (see ``graph.py``):
+
+- Its ``core`` is the node without aliases and metadata. Its ``shapes`` are the encodings that it takes, such as arrays.
+- Its ``traits`` say what occurs anywhere within it: ``CLASSES`` with fields, ``RECORDS`` (those or a ``TypedDict``),
+  ``OVERLAPS`` (members of a union that are encoded alike), or ``UNTYPED`` values.
+- ``Alternatives`` is a union, and its ``leaves`` are the members.
+- A ``Record`` has fields. It is encoded as a map, as an array (``is_array``), or as its only field (``is_root``).
+
+A *model* is a pydantic model. ``wire.ATOMS`` are the types without parts, such as ``int`` and ``str``.
 """
 
 from __future__ import annotations
@@ -59,7 +67,8 @@ def with_class_names(kind: Type, value: Any) -> Any:
         return _prepare_subclass_instance(core, value)
 
     converted = with_parts(core, value, with_class_names)
-    # A ``TypedDict`` keeps extra keys only if they are listed. The class ``dict`` stands for a call's arguments.
+    # A ``TypedDict`` keeps extra keys only if ``CLASS_KEY`` lists them. A call's arguments are described as a
+    # ``TypedDict`` too, with the class ``dict``, but get no such list.
     is_typed_dict = isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT and core.cls is not dict
     if is_typed_dict:
         undeclared = _undeclared_marks(core, value)
@@ -113,18 +122,19 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
     # A model writes some fields in its own way, or not at all. Those are left alone.
     is_model = isinstance(kind, Record) and kind.flavor is Flavor.MODEL
     custom = custom_fields(value.__class__) if is_model else ()
-    for step, part_type, part in kind.children(value):
-        if step in custom:
+    # ``location`` says where the part is within the value. For a field, it is the field's name.
+    for location, part_type, part in kind.children(value):
+        if location in custom:
             continue
         try:
             converted = convert(part_type, part)
         except Mismatch as error:
-            raise error.inside(step) from None
+            raise error.inside(location) from None
         parts.append(converted)
         if converted is not part:
             has_changed = True
-            if isinstance(step, str):
-                changed_fields[step] = converted
+            if isinstance(location, str):
+                changed_fields[location] = converted
 
     if not has_changed:
         return value
@@ -138,7 +148,11 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
 
 
 def _as_key(key: Any, converted: Any) -> Any:
-    """Prepare a dict's key, which cannot name its class. It must still arrive equal, or as a base class."""
+    """Return the form in which a dict's key is sent.
+
+    Adding a class name turns a key into a dict or list, which cannot be a key. The original is then sent with a
+    warning. Raises ``Mismatch`` if the key needs a tag, unless it is a string or an integer, which arrives equal.
+    """
     if converted is key or not isinstance(converted, dict | list):
         return converted
     if wire.is_tagged(converted) and not isinstance(key, str | int):
@@ -171,12 +185,12 @@ def as_data(value: Any, changed: dict[Any, Any]) -> Any:
 def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
     """Dump a model with the ``changed`` values. Fields that it excludes or serializes itself are not replaced."""
     cls: Any = type(model)
-    names = changed.keys() - custom_fields(cls)
-    if cls.__pydantic_root_model__ and names:
+    replaced_fields = changed.keys() - custom_fields(cls)
+    if cls.__pydantic_root_model__ and replaced_fields:
         return changed["root"]
-    data = wire.dump_model(model, exclude=names)
+    data = wire.dump_model(model, exclude=replaced_fields)
     for name in cls.model_fields:
-        if name in names:
+        if name in replaced_fields:
             alias = None if wire.validates_by_name() else cls.model_fields[name].serialization_alias
             data[alias or name] = changed[name]
     return data
@@ -340,7 +354,10 @@ _NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
 
 
 def write_with_class_names(value: Any) -> bytes:
-    """Encode a value with the class name of every instance, for a receiver that asks for that. Raises ``Mismatch``."""
+    """Encode a value with the class name of every instance, for a receiver that asks for that. Raises ``Mismatch``.
+
+    Unlike ``with_class_names``, this knows no declared type, and so cannot leave out unnecessary names.
+    """
     return _write_named(value, names_all=True)
 
 
@@ -423,15 +440,15 @@ def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
 
 @lru_cache(CACHED_TYPES)
 def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
-    names = wire.field_names(cls)
-    if names is None:
+    field_names = wire.field_names(cls)
+    if field_names is None:
         return None
     record = classes.record_of(cls)
     is_subclass = len(classes.lineage(cls)) > 1
     if record is None:
         is_named = names_all or is_subclass
     else:
-        names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
+        field_names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
         # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a
         # field. No field is lost silently, because the base class refuses the subclass's added fields.
         is_nameable_subclass = is_subclass and not record.forbids_unknown
@@ -439,7 +456,7 @@ def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | N
         is_map = not (record.is_array or record.is_root)
         is_named = wants_name and is_map
     custom = custom_fields(cls) if wire.is_model(cls) else ()
-    return _Naming(is_named, tuple(name for name in names if name not in custom))
+    return _Naming(is_named, tuple(name for name in field_names if name not in custom))
 
 
 def _with_names(value: Any, names_all: bool) -> Any:

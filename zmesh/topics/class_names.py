@@ -15,7 +15,7 @@ Types are given as nodes of the serializer's type ``graph``, in variables named 
 - ``Alternatives`` is a union, and its ``leaves`` are its members.
 - ``Named`` is an alias or a forward reference. A node's ``core`` is the type behind any aliases and ``Annotated``.
 
-A ``Reader`` decodes payloads of one type.
+A ``Reader`` decodes payloads of one type. Its ``twins`` are those that occur together in a union of that type.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from zmesh.serialization.resolver import CACHED_TYPES, resolve
 # Every frame repeats the header, so a longer one is left out.
 MAX_HEADER_CHARS: Final = 2048
 # In a header, this follows the event's own class, if its payload would also fit another class of the list.
+# For example, a ``Dog`` on a topic of the type ``Cat | Dog`` may have the header ``pets:Cat,pets:Dog =``.
 OWN_CLASS: Final = "="
 _PACKED: Final = int(Encoding.PACKED)
 
@@ -46,7 +47,9 @@ def _is_class(kind: graph.Type) -> TypeGuard[graph.Record]:
 
 def _could_be_read_as(own: graph.Record, other: graph.Record) -> bool:
     """Whether the payload of an instance of ``own`` would also be valid for another class."""
+    # A class that is encoded as an array has no keys that could tell it apart.
     has_fields = own.is_array or all(field.key in own.keys for field in other.fields if field.is_required)
+    # Classes contradict each other if they have different tags, or different values in a ``Literal`` field.
     return own is not other and has_fields and not own.contradicts(other)
 
 
@@ -75,6 +78,7 @@ def header_of(source: graph.Type | type, _module_count: int, sent: type | None =
     entries = []
     for record in records:
         lineage = classes.lineage(record.cls)
+        # Mark the entry of the event's own class.
         if sent in ambiguous and lineage == classes.lineage(sent):
             lineage = (*lineage, OWN_CLASS)
         entries.append(" ".join(lineage))
@@ -210,5 +214,6 @@ def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> 
             pass  # The slower decoder below either succeeds, or explains the mismatch.
     value = decode_payload(payload, encoding, reader)
     if reader.twins and not wire.may_contain(payload, wire.CLASS_MARK):
+        # The payload names no class, so the decoder may have guessed. The placeholders get the twins' names.
         warn_of_guesses(reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")
     return value

@@ -25,9 +25,11 @@ class AsyncBatchStream(BatchStream):
         self._outcomes = asyncio.Queue[_Outcome]()
         # A subscription may outlive the deadline and the trace of the handler that has opened it.
         self._task = asyncio.create_task(_advance(batches, self._demand, self._outcomes), context=contextvars.Context())
+        # Readers measure their timeouts with this clock, which is virtual in a simulation.
         self.clock = self._task.get_loop().time
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        """Return the next batch, or None at the end. The stream stays open after a ``TimeoutError``."""
         if self._outcomes.empty():
             if self._task.done():
                 return None
@@ -51,7 +53,10 @@ class AsyncBatchStream(BatchStream):
 async def _advance(
     batches: AsyncGenerator[EventBatch], demand: asyncio.Event, outcomes: asyncio.Queue[_Outcome]
 ) -> None:
-    """Put each batch into ``outcomes``, and wait for ``demand`` before fetching the next one."""
+    """Put each batch into ``outcomes``, and wait for ``demand`` before fetching the next one.
+
+    As a method, this would keep the stream alive, and ``__del__`` could never cancel it.
+    """
     try:
         async with aclosing(batches):
             async for batch in batches:

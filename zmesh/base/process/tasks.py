@@ -12,6 +12,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
+# Supervised work is restarted after these delays, in seconds.
 RESTARTS: Final = Backoff(0.1, 10.0)
 # The timers of uvloop have this resolution.
 TIMER_RESOLUTION_S: Final = 0.001
@@ -21,11 +22,12 @@ HEALTHY_S: Final = 60.0
 MAX_QUERIED: Final = 32
 # If there are more nodes, ``QueryTurns`` lets only this many queries run at a time.
 QUERY_SLOTS: Final = 16
-# A slot stays taken for this long after its query, so that the connection that the query has displaced can close.
+# A slot stays taken for this long after its query, so that an old connection has time to close (see ``QueryTurns``).
 QUERY_COOLDOWN_S: Final = 0.1
-# After many timeouts in a row, ``query_each`` queries only one in this many nodes.
+# After ``MAX_SILENT`` timeouts in a row, ``query_each`` queries only one in ``SAMPLED_WHILE_SILENT`` nodes.
+MAX_SILENT: Final = MAX_QUERIED
 SAMPLED_WHILE_SILENT: Final = 64
-NOT_ASKED: Final = f"not asked, because {MAX_QUERIED} nodes in a row did not answer"
+NOT_ASKED: Final = f"not asked, because {MAX_SILENT} nodes in a row did not answer"
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -97,7 +99,7 @@ async def query_each(
         nonlocal silent_in_a_row
         async with turns.turn():
             is_in_sample = number % SAMPLED_WHILE_SILENT == 0
-            if silent_in_a_row >= MAX_QUERIED and not is_in_sample:
+            if silent_in_a_row >= MAX_SILENT and not is_in_sample:
                 return skip(node)
             began = clock()
             result = await query(node)
@@ -148,6 +150,7 @@ class Tasks:
         """Report what any callback of ``loop`` raises. Only for a loop that runs no code of the program."""
 
         def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+            # asyncio includes a "handle" if the error comes from a callback.
             if "handle" in context and "exception" in context:
                 self.failed(name, context["exception"])
             else:
@@ -161,7 +164,10 @@ class Tasks:
         await cancel_and_wait(others)
 
     def failed(self, name: str, error: BaseException, outcome: str = "") -> None:
-        """Report a failure of background work. The first one of each name gets its traceback into the log."""
+        """Report a failure of background work. The first one of each name gets its traceback into the log.
+
+        ``outcome`` is a clause for the report, such as ", and will be restarted".
+        """
         if is_caused_by_file_limit(error):  # no bug, so no traceback
             self._incidents.report(IncidentKind.NO_MORE_FILES, source=name, reason=too_many_files())
             return

@@ -9,13 +9,18 @@ Consecutive tasks that store rows in the same table are executed as one. A singl
 needs no BEGIN and COMMIT. Savepoints are used only if a task fails: the group is then repeated with a savepoint for
 each task, so that a failure undoes only that task's own writes.
 
-After a time without writes, the thread returns the file's free pages to the disk.
+After a time without writes, the thread returns the file's free pages to the disk. Between transactions, it also makes
+*copies* (online backups, see ``JournalCopy``) and runs *scrubs*, which erase the remains of deleted rows.
 
-A task that adds data claims room for it first (reserve.py). When the disk is full, a group is tried again in ever
-smaller parts, so that only such tasks fail. So a task may be executed again after its effect was undone.
+Even deleting needs disk space, so a file beside the journal, the *reserve*, occupies some. ``JournalReserve.lent``
+frees that space for one transaction. A task that adds data first *claims* room, which fails if it would need the
+reserve. When the disk is full, a group is tried again in ever smaller parts, so that only such tasks fail. So a task
+may be executed again after its effect was undone.
 
 Tasks are reported as done after the COMMIT, and so after the fsync, in the order of submission. There is one call for
 the whole group: if ``call`` is an event loop's ``call_soon_threadsafe``, the loop wakes up once.
+
+The module ends with two helpers for a journal's users: ``DependentWrites`` and ``BulkStatement``.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ logger = logging.getLogger("zmesh.storage.journal")
 
 T = TypeVar("T")
 Item = TypeVar("Item")
-# A row is ``(number, head, payload)``.
+# A row is ``(number, head, payload)``. The head is the payload's encoded metadata.
 Row = tuple[int, bytes, bytes]
 # This callback gets the task's result, or the error because of which nothing of the task was stored.
 Done = Callable[[T | None, Exception | None], None]
@@ -75,7 +80,7 @@ COMMITS_PER_CHECKPOINT: Final = 128
 SMALL_BYTES: Final = 4096
 # These errors fail the whole transaction, whichever statement caused them.
 _TRANSACTION_ERRORS: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
-_opened: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
+_open_journals: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
 
 
 class Journal:
@@ -88,9 +93,10 @@ class Journal:
     Opening reads the whole file, which blocks. It raises ``JournalError``, whose text says what to do.
 
     ``call(function, *arguments)`` runs the callbacks; by default they run on the journal's thread. An unexpected error
-    of that thread or of a callback is raised in such a call, and the journal continues. ``on_loss`` is called with each
-    ``JournalLoss``, and ``losses`` counts them by cause. If the file was unreadable, it was replaced: ``set_aside`` is
-    the old file's new name, and ``reason`` says why.
+    of that thread or of a callback is raised again through ``call``, so that the owner sees it. The journal continues.
+
+    ``on_loss`` is called with each ``JournalLoss`` (damaged data), and ``losses`` counts them by cause. If the file was
+    unreadable, it was replaced: ``set_aside`` is the old file's new name, and ``reason`` says why.
     """
 
     def __init__(
@@ -134,12 +140,12 @@ class Journal:
         self._report_opening(opened.losses)
         self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
         self._thread.start()
-        _opened[path] = self
+        _open_journals[path] = self
 
     @staticmethod
     def open_at(path: Path) -> Journal | None:
         """The journal that this process has open there, if any."""
-        journal = _opened.get(path)
+        journal = _open_journals.get(path)
         return None if journal is None or journal.is_closed else journal
 
     # -- submitting tasks ----------------------------------------------------------------------------------------------
@@ -167,7 +173,7 @@ class Journal:
         """Call ``sink`` with ``rows`` in the next transaction, together with the rows of other calls for the same sink.
 
         The sink may be called twice for a row, after the effect of the first call was undone. With ``is_atomic`` it
-        may be called outside a transaction, with these rows alone, and must then keep the promise of ``submit``.
+        may be called outside a transaction, with these rows alone, and must then write with only one, final statement.
         """
         self._put(JournalTask(_do_nothing, done, sink=sink, rows=rows, is_atomic=is_atomic))
 
@@ -205,12 +211,12 @@ class Journal:
     def run(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Execute ``work``, and block until its commit. Raises the error of ``work``, or ``JournalError``."""
         finished = threading.Event()
-        own: JournalTask[T] = JournalTask(work, None, settled=lambda error: finished.set())
-        self._put(own)
+        task: JournalTask[T] = JournalTask(work, None, settled=lambda error: finished.set())
+        self._put(task)
         finished.wait()
-        if own.error is not None:
-            raise own.error
-        return own.value  # type: ignore[return-value]  # without an error this is the result of the work
+        if task.error is not None:
+            raise task.error
+        return task.value  # type: ignore[return-value]  # without an error this is the result of the work
 
     # -- copying, scrubbing and closing --------------------------------------------------------------------------------
 
@@ -378,7 +384,8 @@ class Journal:
             nonlocal fewest_pages_left
             if status == sqlite3.SQLITE_DONE:
                 return
-            # Tasks are committed only after the copy has gained ground, so that it outruns any growth of the file.
+            # Commits can grow the file, so a copy might never end. Commit only when fewer pages are left than at the
+            # previous commit.
             if pages_left < fewest_pages_left:
                 self._check_not_abandoned(copy)
                 if not copy.is_due and not self.queue.empty():
@@ -543,6 +550,7 @@ class Journal:
 
     def _execute_all(self, group: list[JournalTask[Any]]) -> None:
         """Execute tasks without savepoints, those of one sink together. If one fails, start over with savepoints."""
+        # After an exception, this loop variable still has the tasks that were being executed together.
         running: list[JournalTask[Any]] = []
         try:
             for running in _by_sink(group):
@@ -581,7 +589,7 @@ class Journal:
 
     def _execute_in_savepoint(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
         """Execute a task within a savepoint. Returns its result, or its error after undoing its work."""
-        known = len(self._new_losses)
+        earlier_losses = len(self._new_losses)
         self.connection.execute("SAVEPOINT work")
         try:
             value = self._execute(task)
@@ -589,7 +597,7 @@ class Journal:
             failure = self._task_error(error)
             self.connection.execute("ROLLBACK TO work")
             self.connection.execute("RELEASE work")
-            del self._new_losses[known:]
+            del self._new_losses[earlier_losses:]
             return None, failure
         self.connection.execute("RELEASE work")
         return value, None
@@ -666,7 +674,7 @@ class JournalCopy:
         self._ended = threading.Event()
         self._released = threading.Event()
         self._error: Exception | None = None
-        self._holds = False
+        self._pauses_commits = False
 
     @property
     def is_released(self) -> bool:
@@ -680,7 +688,7 @@ class JournalCopy:
 
     def finish(self, *, holds: bool = True) -> None:
         """Let the last step run. With ``holds``, the journal then commits nothing until ``release``."""
-        self._holds = holds
+        self._pauses_commits = holds
         self.is_due = True
         self._wake()
 
@@ -691,10 +699,13 @@ class JournalCopy:
             raise self._error
 
     def release(self) -> bool:
-        """Let commits continue, and abandon the copy if it is unfinished. Returns whether commits have waited."""
+        """Let commits continue, and abandon the copy if it is unfinished.
+
+        Returns whether commits stayed paused until now. They resume by themselves after ``MAX_COPY_PAUSE_S``.
+        """
         self._released.set()
         self._wake()
-        return self._holds
+        return self._pauses_commits
 
     def end(self, error: Exception | None) -> None:
         self._error = error
@@ -703,10 +714,10 @@ class JournalCopy:
 
     def pause_until_released(self) -> None:
         """Block the journal's thread until ``release``, but at most for ``MAX_COPY_PAUSE_S``."""
-        if self._holds and self._error is None:
+        if self._pauses_commits and self._error is None:
             was_released = self._released.wait(MAX_COPY_PAUSE_S)
             if not was_released:
-                self._holds = False
+                self._pauses_commits = False
 
     def _wake(self) -> None:
         if not self._ended.is_set():
@@ -753,6 +764,7 @@ def _by_sink(group: list[JournalTask[Any]]) -> list[list[JournalTask[Any]]]:
 
 
 def _primary_error_code(error: Exception) -> int:
+    # SQLite's extended codes, such as SQLITE_IOERR_WRITE, have the general code in their lowest byte.
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
@@ -874,6 +886,10 @@ class BulkStatement:
     ``executemany`` releases the interpreter's lock for each row, and must wait for the event loop to get it back. A
     statement for each number of rows would waste memory, since a prepared statement keeps its last values. So the rows
     are padded to one of a few sizes, and a LIMIT drops the padding. ``begin`` must end with "VALUES " or "IN (".
+
+    For example, ``BulkStatement("INSERT INTO t VALUES ", "(?, ?)")`` inserts three rows with this statement:
+
+        INSERT INTO t SELECT * FROM (VALUES (?, ?), (?, ?), (?, ?), (?, ?)) LIMIT ?
     """
 
     def __init__(self, begin: str, row: str, end: str = "") -> None:

@@ -1,8 +1,8 @@
 """The keyed agents of one name that run on this node: it starts them, gives them their turns, and stops them.
 
 An agent does one thing at a time. A *turn* is one such activity: handling a message, or running ``stop()``. Keys are
-hashed into *slots*, which move between nodes as a whole. ``term`` is the lock whose lease lets this node serve its
-slots.
+hashed into *slots*, which move between nodes as a whole. A move is *urgent* if this node is draining. The node may
+serve its slots only during its *term*, as in "term of office": while it holds the lease of the lock ``term``.
 
 Each key has its own queue of requests. Every agent gets exactly one ``stop()``, and the key's next agent is created
 only after that turn. So a key never has two agents here, and code that hangs blocks only its own key, until the runner
@@ -93,6 +93,7 @@ class KeyedAgent(Protocol):
 
 
 Factory = Callable[[str, StrongValue], KeyedAgent]
+# ``answer_with`` can run such a function on an agent, in place of the agent's ``handle`` method.
 Handle = Callable[[KeyedAgent], Coroutine[Any, Any, object]]
 
 
@@ -119,12 +120,12 @@ class ServedSlot:
 class RunningKey:
     """A key that has an agent on this node, or requests that wait for one."""
 
-    __slots__ = ("agent", "data", "is_ending", "name", "slot", "turn", "used_at", "waiting")
+    __slots__ = ("agent", "encoded_key", "is_ending", "name", "slot", "turn", "used_at", "waiting")
 
-    def __init__(self, name: AgentKey, data: bytes, slot: ServedSlot) -> None:
+    def __init__(self, name: AgentKey, encoded_key: bytes, slot: ServedSlot) -> None:
         self.name = name
         # The key in its encoded form, under which ``slot.keys`` holds this object.
-        self.data = data
+        self.encoded_key = encoded_key
         self.slot = slot
         self.agent: KeyedAgent | None = None
         self.used_at = 0.0
@@ -170,6 +171,7 @@ class KeyedRunner:
         self._incidents = runtime.incidents
         self._idle_s = idle_s
         self._stop_s = runtime.with_min_wait(STOP_S)
+        # Leases and turns are timed by the store's clock. ``DEADLINE`` must be set by the clock of the messaging layer.
         self._clock = store.clock
         self._request_clock = runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
@@ -190,7 +192,7 @@ class KeyedRunner:
         self._tasks = Tasks(runtime.incidents)
 
     def begin(self) -> None:
-        """Begin to check for idle and hung agents, and for unused chunks."""
+        """Begin to check for idle and hung agents, and for stored chunks of large states that are no longer used."""
         self._tasks.supervise(f"idle agents of {self._name}", self._stop_idle_agents)
         self._tasks.supervise(f"hung agents of {self._name}", self._abandon_hung_turns)
         self._tasks.supervise(f"unused chunks of {self._name}", self.states.collect_forever)
@@ -215,7 +217,7 @@ class KeyedRunner:
         key = data[1:key_end]
         message.payload = data[key_end:]
 
-        slot = self._slots[crc32(key) % SLOTS]
+        slot = self._slots[crc32(key) % SLOTS]  # ``slot_of`` is inlined for speed.
         now = self._clock()
         running = slot.keys.get(key)
         term = self._term
@@ -397,6 +399,7 @@ class KeyedRunner:
             if not self._is_closing:
                 if is_cut_off:
                     raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
+                # There is no partition, but the caller gets the same error class: the outcome is equally unknown.
                 raise MinorityPartition(HUNG) from None
         except Exception as error:
             self._report_failure(running, error)
@@ -489,8 +492,8 @@ class KeyedRunner:
                 granted.set_result(self._begin_turn(running, message, self._clock()))
                 return
         is_unused = running.agent is None and not running.waiting
-        if is_unused and running.slot.keys.get(running.data) is running:
-            del running.slot.keys[running.data]
+        if is_unused and running.slot.keys.get(running.encoded_key) is running:
+            del running.slot.keys[running.encoded_key]
 
     # -- the end of agents ---------------------------------------------------------------------------------------------
 

@@ -3,6 +3,9 @@
 A node caches only the stored bytes, and decodes a new instance for each call. A failed call therefore needs no
 rollback, and neither a read-only method nor the thread of a cancelled call can change what other calls see.
 
+``Draft`` holds the instance of one call, ``StateCodec`` converts it, and ``ActorState`` loads and saves the bytes. In
+the store, those have the prefix ``PACKED_MARK``, which tells other readers how they are encoded.
+
 A value that a method has set is stored even if it equals the default, because a deploy may change the default. A method
 that only reads a new actor stores nothing, so looking up unknown keys does not fill the store.
 """
@@ -72,7 +75,8 @@ class StateCodec:
             return self._cls()
         instance = self._read(data)
         # The state may have been stored before a field was added. msgspec leaves the default of such a field in the
-        # class, so the field would be missing if a method returned the object.
+        # class, so the field would be missing if a method returned the object. A ``__dict__`` with too few entries
+        # reveals that case. Nested objects are not inspected here, so a class with such defaults is always completed.
         if self._has_nested_defaults or len(getattr(instance, "__dict__", self.fields)) < len(self.fields):
             set_class_defaults(self._reader.type, instance)
         return instance
@@ -107,6 +111,7 @@ def _omits_defaults(kind: Type, seen: set[Type]) -> bool:
 
 
 def _add_omitted(value: object, record: Record, fields: Fields) -> None:
+    """Add the fields that ``omit_defaults=True`` has left out of the encoding of ``value``."""
     for field in record.fields:
         if field.key in fields:
             continue
@@ -134,6 +139,7 @@ class Draft:
         if not stored:
             _new_drafts[id(self.instance)] = self
         elif codec.encode(self.instance) != stored:
+            # The round trip has changed the bytes, so decoding may have skipped unknown fields.
             _visit_records(self.instance, Raw(stored), self._remember_unknown)
 
     def encode(self) -> bytes:
@@ -189,6 +195,7 @@ def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fi
             parts = [_visit_records(item, raw, visit) for item, raw in zip(value, parts, strict=True)]
         elif isinstance(value, dict):
             for key, item in zip(list(parts), value.values(), strict=True):
+                # Match by key if possible. Encoding changes some keys, such as UUIDs, and those match by position.
                 parts[key] = _visit_records(value.get(key, item), parts[key], visit)
         else:
             record = reader_of(type(value)).type.core
@@ -212,6 +219,7 @@ class ActorState:
         self.cached: bytes | None = None
 
     def handle(self, _message: object) -> None:
+        """Refuse a raw message. Every keyed agent must have this method, but calls of an actor bypass it."""
         raise UsageError(f"{self._value.key} is a typed actor: call its methods with remote(), not with keyed()")
 
     async def load(self) -> bytes:

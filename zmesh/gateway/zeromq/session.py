@@ -4,6 +4,8 @@ Clients use ZeroMQ's Majordomo protocol (``messages.py``). This module schedules
 performs them. It uses these terms:
 
 - A *write* is a request for one of the services in ``WRITES``, such as ``zmesh.send`` or ``zmesh.put``.
+- An *acknowledgement* (``zmesh.ack``) confirms messages that the client has received. Acknowledgements and writes
+  still run after their connection has closed (``SURVIVE_CLOSE``).
 - A *lane* is a series of writes that run in order, independently of other lanes. The client names the lanes.
 - A request uses one of the connection's *slots* from its start until its reply is sent.
 - A request is *abandoned* when the client has said, with ``zmesh.abandon``, that it no longer waits for the reply.
@@ -70,6 +72,7 @@ MAX_HELD_BYTES: Final = 64 * MIB  # One connection must not use up ``Limits.body
 MAX_HELD_BYTES_WITH_LANES: Final = 2 * MAX_HELD_BYTES
 ABANDONED_CHECK_S: Final = 0.1  # The check visits every open request, so it must not run for each abandoned one.
 REVOCATION_GRACE_S: Final = 0.5  # The errors of a revoked key's requests are sent before its connection is closed.
+TOO_MANY_REQUESTS: Final = 429  # ``Overloaded`` takes an HTTP status, because all frontends share it.
 
 # Each entry is a request and its *rejection*, which is normally None. A request that was rejected on arrival is queued
 # too, without its body, so that its error is sent in turn.
@@ -88,7 +91,7 @@ class WriteLane(RequestQueue):
 
 
 class MajordomoSession:
-    """One connection, which can make requests and be a worker.
+    """One connection, which can make requests. It can also serve functions, which ``WorkerEndpoint`` handles.
 
     All connections share one socket, so the gateway cannot slow a client down by not reading from it. Instead, requests
     wait in a bounded queue, and count as running until their reply is sent. A client that does not read its replies
@@ -107,6 +110,7 @@ class MajordomoSession:
     ) -> None:
         """``warn`` logs why the connection's worker gets no calls."""
         self._gateway = gateway
+        # The caller has the identity and the rights of the client's CURVE key, which can be revoked at any time.
         self._caller = caller
         self._connection = connection
         self._operations = MajordomoOperations(gateway, caller, self._wait_for_last_writes)
@@ -143,7 +147,7 @@ class MajordomoSession:
         # This many writes wait behind the first one of their lane. They use no slot yet.
         self._waiting_in_lanes = 0
 
-        # An abandoned request is identified by its envelope.
+        # An abandoned request is identified by its envelope: the frames before the protocol header, such as an id.
         self._abandoned: set[tuple[bytes, ...]] = set()
         self._abandoned_check: asyncio.Handle | None = None
 
@@ -157,7 +161,8 @@ class MajordomoSession:
         """Record whether the client is reachable. While it is not, its work goes to other agents where possible."""
         if is_reachable and self._is_reachable:
             return
-        # An outage is passed on each time, because another agent may have taken over since the last probe.
+        # The gateway probes the connection regularly, and calls this method with each result. Pass on every failure,
+        # and not only the first, because another agent may have taken over the client's work in the meantime.
         self._is_reachable = is_reachable
         self._operations.set_reachable(is_reachable=is_reachable)
 
@@ -215,7 +220,8 @@ class MajordomoSession:
             return
         if is_subscription and len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise Overloaded(
-                f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards", 429
+                f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards",
+                TOO_MANY_REQUESTS,
             )
 
         if self._uses_lanes and request.service in WRITES:
@@ -247,13 +253,17 @@ class MajordomoSession:
     def _check_lane_has_room(self, name: bytes) -> None:
         lane = self._lanes.get(name)
         if lane is not None and lane.size_bytes >= MAX_HELD_BYTES:
-            raise Overloaded(f"{lane.size_bytes} bytes are queued before this write: wait for their replies", 429)
+            raise Overloaded(
+                f"{lane.size_bytes} bytes are queued before this write: wait for their replies", TOO_MANY_REQUESTS
+            )
 
     def _hold_bytes(self, size_bytes: int) -> None:
         """Count bytes against the limits of this connection and of the gateway. Raises ``Overloaded``."""
         limit_bytes = MAX_HELD_BYTES_WITH_LANES if self._uses_lanes else MAX_HELD_BYTES
         if self._held_bytes >= limit_bytes:
-            raise Overloaded(f"this connection has {self._held_bytes} bytes in progress: wait for its replies", 429)
+            raise Overloaded(
+                f"this connection has {self._held_bytes} bytes in progress: wait for its replies", TOO_MANY_REQUESTS
+            )
         self._gateway.load.reserve(size_bytes)
         self._held_bytes += size_bytes
 

@@ -143,6 +143,7 @@ class RecordDispatcher:
         # ``_admitted`` caches the policy's decisions. Those for a queue group also depend on the topic.
         path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         if path not in self._admitted or kind is QUEUED:
+            # None means "allowed". Otherwise the check has refused or queued the records, and says how many wait.
             waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if waiting is not None:
                 return waiting
@@ -202,6 +203,7 @@ class RecordDispatcher:
             record_group.priority,
         )
         batch.is_stream = kind is STREAM
+        # Messages from another node arrive over a link, and use that link's credit.
         batch.is_of_link = origin.node_id != self._runtime.node_id
         batch.is_job_work = record_group.is_job_work
 
@@ -240,6 +242,7 @@ class RecordDispatcher:
     def _receive_controls(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
+        # Decode all payloads first, so that none takes effect if one is malformed.
         for control in [decode_control(payload) for payload in record_group.payloads]:
             self.deliver_control(outbox, control)
         return 0
@@ -251,6 +254,7 @@ class RecordDispatcher:
 
         Durable records are counted in ``dropped_posted``. They are not lost, because the sender keeps them.
         """
+        # Only DURABLE_BATCH and DURABLE_ACK match, because ``deliver`` handles the lower kinds itself.
         is_durable = record_group.kind <= Kind.DURABLE_ACK
         if is_durable:
             self._runtime.statistics.dropped_posted += len(record_group.payloads)

@@ -19,8 +19,7 @@ from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 
-# At most this many bytes of messages may wait in one cycle. If ``MIN_CYCLE_WINDOWS`` flow control windows are larger
-# than that, their size is the limit instead.
+# The messages that wait in one cycle are limited to the larger of these: a size, and a number of flow control windows.
 MAX_CYCLE_BYTES: Final = 64 * 1024 * 1024
 MIN_CYCLE_WINDOWS: Final = 4
 # A waiting message needs about this much memory in addition to its payload.
@@ -61,6 +60,9 @@ class CycleLimiter:
     ) -> None:
         """Wait until a handler of ``mailbox`` may add a message to a cycle. Raises ``MailboxFull`` in a deadlock.
 
+        ``destination`` describes where the message goes, for the error. ``backlog_bytes()`` returns how much is waiting
+        there, and ``receivers()`` returns the agents that could make room.
+
         After a deadlock, calls at the limit fail without waiting, until half of the backlog has been handled.
         """
         key = mailbox.agent_id, destination
@@ -78,7 +80,8 @@ class CycleLimiter:
                         cycle.is_deadlocked = not await self._wait_for_room(mailbox, backlog_bytes)
             size = backlog_bytes()
             if cycle.is_deadlocked and size >= self.limit_bytes:
-                raise cycle_error(mailbox, destination, f"{self.limit_bytes >> 20} MiB are already waiting")
+                limit_mib = self.limit_bytes >> 20
+                raise cycle_error(mailbox, destination, f"{limit_mib} MiB are already waiting")
             if size < self.limit_bytes // 2:
                 cycle.is_deadlocked = False
         finally:

@@ -5,9 +5,12 @@ the four parts of this module:
 
 1. Functions that inspect a handler and describe its exceptions.
 2. ``EagerStarter`` runs a handler at once, and gives it a task only if it *suspends* by really waiting in an ``await``.
-   ``RunningHandler``, which is called ``work`` in arguments, is the state of one such call.
+   ``RunningHandler`` is the state of one such call.
 3. ``ResponseSender`` sends the handler's result, as one answer or as a stream of items.
 4. ``FailureReporter`` reports the messages that have failed or were dropped.
+
+Messages arrive in a ``Batch``. If they are requests, its ``reply_to`` is the ``Outbox`` (send buffer) that leads back
+to the requester's node. ``Outbox.closed`` is None while the outbox is open, and afterwards the error that closed it.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ Declared = TypeVar("Declared", bound=Callable[..., object])
 RESUMABLE_ATTRIBUTE: Final = "_zmesh_is_resumable"
 # A FAILURE record has this error type if the handler cannot start a stream at an offset.
 NOT_RESUMABLE: Final = "NotResumable"
-# A requester that was lost, and returns, gets this error type for its cancelled requests.
+# Requests are cancelled when their requester's node seems dead. If it comes back, it gets this error type for them.
 CANCELLED = "CancelledError"
 # Only zmesh may report these error types, because they say that the handler has not run.
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
@@ -63,8 +66,9 @@ REPLY = Kind.REPLY
 ITEM: Final = Kind.ITEM
 # ``EagerStarter.current`` has this value between steps. The type is ``Any``, so that readers need no check for None.
 _NOT_RUNNING: Final[Any] = None
-# A handler may send one message within its node without credit (see ``LocalOutbox.wait_for_room``). In a handler and in
-# the tasks that it starts, this variable holds the record number of the last such message, or 0 if there was none.
+# A handler that waited for credit to send within its own node could be waiting for itself. So it may *overdraw* the
+# credit by one message at a time (see ``LocalOutbox.wait_for_room``). In a handler and in the tasks that it starts,
+# this variable holds the record number of the last such message, or 0 if there was none.
 # Outside of handlers it is None.
 OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("zmesh_overdrawn", default=None)
 
@@ -188,8 +192,9 @@ class EagerStarter:
     spare task, made beforehand, is declared current. If the handler waits, that task continues it. ``asyncio``
     documents ``_enter_task`` and ``_leave_task`` for such executors ("Extending asyncio").
 
-    Handlers that do not wait share the spare task and its context. So the coroutine that calls them must end after a
-    handler that has set a context variable or cancelled the task. The next handler then gets a new task.
+    Handlers that do not wait share the spare task and its context. The mailbox passes ``step`` one coroutine, which
+    calls the handler for each message of a batch. If a call sets a context variable or cancels the task, that coroutine
+    must return, so that the next message gets a new task.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -263,7 +268,7 @@ class EagerStarter:
             body.handoff.set_result(None)
         return task
 
-    def is_reusable(self, work: RunningHandler, initial: contextvars.Context) -> bool:
+    def is_reusable(self, call: RunningHandler, initial: contextvars.Context) -> bool:
         """Whether the task of a handler that has returned is as good as a new one. Call this within that task.
 
         A handler may have kept its task, for example to cancel it later, which must not affect another message. This
@@ -275,21 +280,21 @@ class EagerStarter:
             probe = RunningHandler(None)
             probe.task = self._loop.create_task(self._measure_baseline(probe), context=self._context.copy())
         return (
-            count_references(work.task) <= self._baseline_references
-            and not work.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
+            count_references(call.task) <= self._baseline_references
+            and not call.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
             and is_unchanged(contextvars.copy_context(), initial)
         )
 
-    async def _measure_baseline(self, work: RunningHandler) -> None:
-        self._baseline_references = count_references(work.task)
+    async def _measure_baseline(self, call: RunningHandler) -> None:
+        self._baseline_references = count_references(call.task)
 
-    async def close(self, sparing: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
-        """Cancel the ``running`` handlers, and the spare task unless it is ``sparing``, and wait for them."""
+    async def close(self, exempt: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
+        """Cancel the ``running`` handlers, and the spare task unless it is ``exempt``, and wait for them."""
         self.is_closing = True
         tasks = list(running)
         if self._spare is not None:
             spare_task, _, _ = self._spare
-            if spare_task is not sparing:
+            if spare_task is not exempt:
                 tasks.append(spare_task)
         self._spare = None
         for task in tasks:
@@ -330,6 +335,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         coroutine = self.coroutine
         if coroutine is None:
             self.handoff = asyncio.get_running_loop().create_future()
+            # A task accepts a yielded future only if it has the mark that ``await`` would set.
             mark_as_awaited(self.handoff)
             return self.handoff
         self.send = coroutine.send
@@ -524,17 +530,18 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
     """
     stream_state = message.open_stream_state()
     route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0, message.priority)
-    source = stream_state.source
+    stream_credit = stream_state.source
     number = message._number
     async with aclosing(_items_of(result)) as items:
         async for item in items:
             data = _checked_item(item, max_bytes)
-            while not source.may_send:
+            while not stream_credit.may_send:
                 await _wait_for_credit(stream_state)
             # The generator may have caught its cancellation, and continued.
             if message._is_cancelled:
                 return
-            source.sent(len(data))
+            stream_credit.sent(len(data))
+            # A small item needs no wait while the outbox has room (``budget``).
             if outbox.budget > 0 and len(data) <= INLINE_BYTES:
                 outbox.append_reply(route, number, data)
             else:
@@ -665,6 +672,7 @@ class FailureReporter:
         """
         if self._tracing.is_on:
             self._tracing.failed(error)
+        # Only an ordinary request can be rejected. The second test of ``reply_to`` is for the type checker.
         expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)
         if batch.reply_to is not None and expected is not None:
             self._answers.failure(batch.reply_to, message, *expected)
@@ -675,6 +683,7 @@ class FailureReporter:
             return
         self._failures.raised(*describe_error(error))
         if isinstance(error, HandledElsewhere):
+            # The handler ran in another process, such as a browser, so there is no useful traceback.
             logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
         else:
             logger.error("%s raised an exception (%s)", handler_name(self._handler), for_log(message), exc_info=error)
@@ -683,7 +692,7 @@ class FailureReporter:
         elif not batch.is_durable:
             self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
 
-    def cancelled(self, batch: Batch, message: ReceivedMessage, work: RunningHandler) -> None:
+    def cancelled(self, batch: Batch, message: ReceivedMessage, call: RunningHandler) -> None:
         """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.
 
         A node that leaves reports nothing to requesters: they see it leave, and may ask another agent. A durable
@@ -693,7 +702,7 @@ class FailureReporter:
         if batch.reply_to is None:
             self._lose(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
         self._failures.given_up(message._deadline)
-        self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
+        self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
     def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
         """Whether to handle this request. If not, record the loss and send the requester the reason."""
@@ -714,6 +723,7 @@ class FailureReporter:
                 message, batch.reply_to, NOT_RESUMABLE, "the handler cannot resume a stream from an offset"
             )
             return False
+        # Usually no request of the batch is cancelled. ``lost`` is set, to a reason, only if the requester is gone.
         if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
             return True
         self._lose(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")

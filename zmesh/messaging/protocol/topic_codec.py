@@ -1,9 +1,14 @@
 """The payloads of UNICAST records: published messages sent over a link (docs/spec/05-broadcast.md, section 10).
 
-A unicast message is a *header*. A large payload is its *body*, a record of its own directly before the header, so that
-nobody has to copy it into the header or out of it.
+Publishers and subscribers use these records for what concerns only one peer. Each class of ``UnicastMessage`` is
+encoded as one record, the *header*. A large payload travels just before it in a record of its own, the *body*, so that
+it need not be copied into the header.
 
-Each header belongs to a feature of ``zmesh.messaging.groups``, where its terms are explained. *Rounds* are the batches
+A *group* is a name to which agents publish, and a *topic* is a group's name or pattern as encoded on the wire. A
+publisher may *retain* messages for later subscribers. An ``incarnation`` identifies the publisher's process, unless the
+class says otherwise.
+
+Each class belongs to a feature of ``zmesh.messaging.groups``, where its terms are explained. *Rounds* are the batches
 of ``newest=True`` subscriptions (``conflating_publisher.py``). *Observers* watch a group without slowing it down
 (``observers.py``). *Invitations* and *catching up* connect subscribers in a large mesh (``interests``). A *throttle*
 slows a publisher down for a slow subscriber (``backpressure``).
@@ -29,7 +34,7 @@ BODY = 1
 MAX_ASKED: Final = 64
 # A ``ConflatedRound`` has at most this many messages.
 MAX_IN_ROUND: Final = 1024
-MAX_OBSERVED: Final = 1000  # An observer has as many groups as a node can have patterns.
+MAX_OBSERVED: Final = 1000  # An observer can watch this many groups, which equals a node's limit on patterns.
 # With this many entries and the longest names, a catch-up message still stays below ``INLINE_BYTES``.
 MAX_CATCH_UP_ENTRIES: Final = 64
 MAX_DESCRIPTION_LENGTH: Final = 400  # A subscriber's description has its function's name and its topic.
@@ -47,9 +52,9 @@ Subject = tuple[_Group, _AgentId, _Key]
 
 
 class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """A published frame of one message, whose payload is the body.
+    """A *repair*: a published frame that is sent again to one subscriber. The payload of its only message is the body.
 
-    Without a ``head``, the body is a retained page, or a whole published frame.
+    If ``head`` is empty, the body is instead a whole published frame, or a page (one batch) of retained messages.
     """
 
     # This is the topic, followed by the encoded frame with an empty payload.
@@ -117,7 +122,8 @@ class ObserveRequest(Struct, array_like=True, frozen=True, tag=4):
 class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
     """The ``count`` messages from number ``first`` on, for an observer. Without ``data``, they were skipped.
 
-    ``data`` is a published frame or a retained record. ``body`` is its payload, if that is not inside ``data``.
+    ``data`` is a published frame or a retained record. If its payload is not inside ``data``, it is in the field
+    ``body``, which is part of this header.
     """
 
     observer: _Key
@@ -131,7 +137,7 @@ class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
 
 
 class PublisherInvitation(Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """Asks a node to connect to the sender, which publishes to a group that the node's record covers."""
+    """Asks a node to connect to the sender, which publishes to a group that the node has subscribed to."""
 
     incarnation: _Number
     group: _Group
@@ -141,7 +147,7 @@ class CatchUpRequest(Struct, array_like=True, frozen=True, tag=7):
     """Subscribes to topics retroactively. Each entry is (topic, start time in microseconds on the publisher's clock).
 
     ``is_last`` says that the sender has now listed all such subscriptions. It also serves as the answer to an
-    invitation.
+    invitation. ``ticket`` is a request id, which the reply repeats.
     """
 
     ticket: _Number
@@ -172,7 +178,7 @@ class Withdrawal(Struct, array_like=True, frozen=True, gc=False, tag=9):
 
 
 class QueueQuery(Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Asks whether a publisher lists a member of a queue group on this incarnation of the sender."""
+    """Asks whether a publisher knows that the sender is in a queue group. ``incarnation`` is the sender's."""
 
     group: _Group
     queue: _Group
@@ -216,7 +222,10 @@ class BacklogQuery(Struct, array_like=True, frozen=True, gc=False, tag=14):
 
 
 class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Answers a ``BacklogQuery``: 0 if a subscriber keeps up, and None if a throttle would hold back nobody."""
+    """Answers a ``BacklogQuery`` with the smallest backlog among the node's subscribers, which is 0 if one keeps up.
+
+    Subscribers that have stopped, or are configured to drop messages, do not count. Without others, it is None.
+    """
 
     group: _Group | None
     backlog_bytes: _Number | None

@@ -40,7 +40,9 @@ async def check_dialling(
     Next come members that need no relay themselves.
     """
     others = [record for record in members if record.machine != own.machine and not record.client]
+    # A record's ``via`` lists the relays through which its node can be reached.
     relays = [via.relay for via in own.via]
+    # Versions that lack this check also do not announce whether they relay, which leaves the field ``UNKNOWN``.
     supporting = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
     node_by_machine: dict[str, str] = {}
     supporting.sort(key=lambda record: (record.node_id not in relays, bool(record.via), record.node_id))

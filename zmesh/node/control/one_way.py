@@ -18,11 +18,13 @@ from zmesh.transport.interfaces import ControlAddress
 
 # A node that cannot be dialled gets this long to find a relay, before it is reported.
 GRACE_S: Final = 5.0
-# A node that was heard within this time is alive, because a handshake takes longer than this to fail.
+# A node that was heard within this time is alive. A handshake takes longer than this to fail, so the node has sent a
+# frame since the failed handshake began.
 HEARD_MS: Final = 1500
 # A report ends after this much silence. It is long, because a node that gets no answers keeps leaving and rejoining.
 GONE_MS: Final = 60_000
-MAX_UNREACHED: Final = 256
+# At most this many nodes are in their grace period at once.
+MAX_SUSPECTS: Final = 256
 
 
 class OneWayDetector:
@@ -41,6 +43,7 @@ class OneWayDetector:
         self._clock = context.clock
         self._timeout_scale = context.settings.timeout_scale
         self._heard_ms = heard_ms
+        # This returns a more specific explanation than a firewall, or "" if none is known.
         self._why_not_dialled = why_not_dialled
         # The nodes in their grace period, each with the time when that began.
         self._suspects: dict[str, tuple[float, Contact]] = {}
@@ -49,7 +52,7 @@ class OneWayDetector:
 
     def suspect(self, contact: Contact) -> bool:
         """Begin the node's grace period, which ``reconcile`` ends. Returns False if too many nodes have one."""
-        if len(self._suspects) >= MAX_UNREACHED:
+        if len(self._suspects) >= MAX_SUSPECTS:
             return False
         self._suspects.setdefault(contact.node_id, (self._clock(), contact))
         return True
@@ -57,7 +60,7 @@ class OneWayDetector:
     def report(self, contact: Contact) -> None:
         """Report a node that cannot be dialled, provided that its frames still arrive and it has not just left."""
         node_id = contact.node_id
-        first = contact.introduction_port
+        first_port = contact.introduction_port
         if self._heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
         # A node that has just left may have restarted, and have no relay yet.
@@ -70,16 +73,17 @@ class OneWayDetector:
             return
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (
-            f"{node_id} can connect to this node, but does not respond at {host}: open its ports {first} to "
-            f"{first + PORTS_PER_NODE - 1} in its machine's firewall. If it is behind a NAT and runs an older version "
-            "of zmesh, upgrade it"
+            f"{node_id} can connect to this node, but does not respond at {host}: open its ports {first_port} to "
+            f"{first_port + PORTS_PER_NODE - 1} in its machine's firewall. If it is behind a NAT and runs an older "
+            "version of zmesh, upgrade it"
         )
         symptom = f"{node_id} does not answer this node's connections in time"
         self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason, symptom=symptom)
 
     def answered(self, node_id: str, route: ControlAddress) -> None:
         """Handle a node that has answered a handshake at ``route``."""
-        # A relay leads to all ports of the node. In a wide mesh, no control connection may follow to prove that.
+        # A direct answer proves only that one port is open, so ``reconcile`` waits for a control connection. A relay
+        # leads to all ports. Clear the suspicion now, because in a large mesh, not every pair of nodes connects.
         if route.path.relay:
             self._suspects.pop(node_id, None)
         self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)

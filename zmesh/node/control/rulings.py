@@ -28,8 +28,9 @@ class MemberRulings:
 
     def __init__(self, rulings: Rulings, verifier: Verifier, own: str, incidents: IncidentLog) -> None:
         self._rulings = rulings
-        self._own = own
+        self._node_id = own
         self._incidents = incidents
+        # These methods of ``RulingStore`` are only forwarded. ``data()`` returns all rulings, encoded for sending.
         self.revocation_of = verifier.revocation_of
         self.is_forgotten = rulings.is_forgotten
         self.data = rulings.data
@@ -55,17 +56,19 @@ class MemberRulings:
             reason = (
                 f"cannot store revocations, roles and the policy, so this node will lose them when it restarts: {error}"
             )
-            self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
+            self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._node_id, reason=reason)
         else:
             self._is_stored = True
-            self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._own)
+            self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._node_id)
 
     def revoked(self) -> set[str]:
         """The known names of revoked machines."""
+        # A ruling has an empty name if the machine's name is unknown.
         return {ruling.name for ruling in self._rulings.in_force() if ruling.standing is Standing.REVOKED} - {""}
 
     def policy_notice(self) -> PolicyNotice | None:
         """The newest policy that this machine knows, and its signer."""
+        # ``policy.order`` is the authority's instruction to put the policy in force, and not a sort order.
         policy = self._rulings.policy
         if policy is None:
             return None
@@ -79,7 +82,7 @@ class MemberRulings:
         If an earlier attempt to store rulings has failed, this method also retries it.
         """
         if self._is_stored:
-            return self._try_storing(self._rulings.refresh) or ()
+            return self._report_disk_errors(self._rulings.refresh) or ()
         before = set(self.data())
         # Storing reads the file first, and so picks up the rulings of other processes.
         self._store()
@@ -88,18 +91,18 @@ class MemberRulings:
     def note_members(self, members: Iterable[Alive]) -> None:
         """Record that these nodes are members now."""
         certificates = {alive.node_id: alive.certificate for alive in members}
-        self._try_storing(lambda: self._rulings.note_members(certificates))
+        self._report_disk_errors(lambda: self._rulings.note_members(certificates))
 
     def _refused(self, violation: ProtocolViolation) -> None:
         reason = f"ignored an invalid record from the CA: {violation}"
-        self._incidents.report(IncidentKind(violation.reason), source=self._own, reason=reason)
+        self._incidents.report(IncidentKind(violation.reason), source=self._node_id, reason=reason)
 
-    def _try_storing(self, action: Callable[[], T]) -> T | None:
+    def _report_disk_errors(self, action: Callable[[], T]) -> T | None:
         try:
             return action()
         except KeystoreError as error:
             reason = f"could not store revocations: {error}"
-            self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
+            self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._node_id, reason=reason)
             return None
 
 
@@ -112,6 +115,7 @@ class RulingEnforcer:
     def __init__(
         self, context: ControlContext, rulings: MemberRulings, notify: Callable[[ControlNotice], None]
     ) -> None:
+        # This list has the peers that are admitted to this node's sockets.
         self._allowed = context.allowed
         self._verifier = context.verifier
         self._incidents = context.incidents

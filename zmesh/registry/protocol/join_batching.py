@@ -1,8 +1,10 @@
 """Holds back requests to join while more newcomers are arriving, so that one view admits them all.
 
-Each new *view* (list of members) causes work for every member. The view leaders batch joins too, but they see only the
-joins that have been proposed to them. The node that the newcomers dial also knows about those that it has not answered
-yet. Without batching here, a slow node would let them into the mesh a few at a time, and on a shared machine the
+Each new *view* (list of members) causes work for every member. The members that issue views batch joins too, but they
+see only the joins that have been proposed to them. The node that the newcomers dial also knows about those that it has
+not answered yet.
+
+Without batching here, a slow node would let them into the mesh a few at a time, and on a shared machine the
 resulting views would slow it down further (docs/design/03-membership.md).
 
 ``DialOrder`` decides which of two new neighbours connects first.
@@ -54,7 +56,7 @@ class JoinBatcher:
     def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
         """Create an empty batcher.
 
-        ``in_progress`` counts the records that are being fetched, and the connections at the introduction port. Anybody
+        ``in_progress`` counts the nodes whose records are being fetched, and the open handshake connections. Anybody
         can open such a connection, so this count can only prolong a batch. Only nodes with certificates can start a
         batch.
         """
@@ -69,6 +71,7 @@ class JoinBatcher:
         self._last_at = -inf
         # This holds the arrival times of the last requests that were not held.
         self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)
+        # The owner must call ``release`` at this time.
         self.due = inf
 
     @property
@@ -94,12 +97,12 @@ class JoinBatcher:
     def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
         """Hold a request to join until ``release``, if it is part of a burst. Returns whether it is held."""
         self._forget_late(now)
-        is_held = (self.is_active or self._is_stream(now)) and len(self._waiting) < MAX_MEMBERS
+        is_batching = (self.is_active or self._is_stream(now)) and len(self._waiting) < MAX_MEMBERS
         is_new = self._expected.pop(node_id, None) is not None
-        if is_new and not is_held:
+        if is_new and not is_batching:
             self._passed_at.append(now)
         # A node that is neither expected nor waiting is asking again, and must not wait for a second batch.
-        if not is_held or not (is_new or node_id in self._waiting):
+        if not is_batching or not (is_new or node_id in self._waiting):
             return False
         if not self._waiting:
             self._first_at = now
@@ -151,7 +154,7 @@ NEWCOMER_S: Final = 10.0
 # Nodes that started within this time of each other may join in the same view.
 TOGETHER_MS: Final = 60_000
 # This much time is allowed for each of those nodes to receive the view.
-PER_FELLOW_S: Final = 0.02
+VIEW_DELIVERY_S: Final = 0.02
 
 
 class DialOrder:
@@ -162,15 +165,17 @@ class DialOrder:
     """
 
     def __init__(self) -> None:
+        # ``Alive`` is a member's entry in the view, with its name and incarnation.
         self._members: Mapping[str, Alive] = {}
-        self._has_joined = False
+        self._is_newcomer = False
         # This caches the number of other members that started within ``TOGETHER_MS`` of this node.
         self._started_together: int | None = None
 
     def follow(self, members: Mapping[str, Alive]) -> None:
         """Process the current view. If the view has at least doubled in size, this node counts as newly joined."""
         if members is not self._members:
-            self._has_joined = len(members) >= 2 * len(self._members)
+            # When two groups merge, only the view of the smaller one doubles, or both if they are equal.
+            self._is_newcomer = len(members) >= 2 * len(self._members)
             self._members = members
             self._started_together = None
 
@@ -181,9 +186,10 @@ class DialOrder:
         """
         # An incarnation is a start time in milliseconds.
         started_first = (own.incarnation, own.node_id) < (new.incarnation, new.node_id)
-        if started_first and not self._has_joined:
+        if started_first and not self._is_newcomer:
             return NEWCOMER_S
         if self._started_together is None:
             started = (alive.incarnation for alive in self._members.values())
+            # Subtract this node itself.
             self._started_together = sum(1 for at_ms in started if abs(at_ms - own.incarnation) < TOGETHER_MS) - 1
-        return min(PER_FELLOW_S * self._started_together, NEWCOMER_S)
+        return min(VIEW_DELIVERY_S * self._started_together, NEWCOMER_S)

@@ -46,6 +46,7 @@ class CausalContext:
         # These are the counter ranges seen beyond ``vector``. They are sorted, and adjacent ranges are always merged.
         self.cloud: dict[str, list[Span]] = {}
         for replica_id, spans in (cloud or {}).items():
+            # A union with nothing sorts the spans, and merges adjacent ones.
             self._set_cloud(replica_id, _union((), spans))
 
     def covers(self, dot: Dot) -> bool:
@@ -137,12 +138,13 @@ class CausalContext:
             holes.setdefault(dot.replica_id, []).append(dot.counter)
         copied = self.copy()
         for replica_id, counters in holes.items():
+            # In this order, ``pop`` returns the lowest counter.
             counters.sort(reverse=True)
             remaining_spans: list[Span] = []
             # Treat the vector's entry as the span from 1, and split each span at the counters to remove. The empty
             # spans that this produces are filtered out below.
-            for begin, last in ((1, copied.vector.pop(replica_id, 0)), *copied.cloud.pop(replica_id, ())):
-                first = begin
+            for span_first, last in ((1, copied.vector.pop(replica_id, 0)), *copied.cloud.pop(replica_id, ())):
+                first = span_first  # The part of the span that is still to be split begins here.
                 while counters and counters[-1] <= last:
                     hole = counters.pop()
                     remaining_spans.append((first, hole - 1))
@@ -151,13 +153,13 @@ class CausalContext:
             copied._set_cloud(replica_id, [(first, last) for first, last in remaining_spans if first <= last])
         return copied
 
-    def shortened(self, spans: int) -> CausalContext:
+    def shortened(self, max_spans: int) -> CausalContext:
         """Return a version of this context that is small enough to send.
 
-        If there are more than ``spans`` ranges of out-of-order writes, all of those ranges are left out. This is safe:
+        If there are more than ``max_spans`` ranges of out-of-order writes, all of them are left out. This is safe:
         the receiver merely assumes that this node still lacks those writes.
         """
-        is_short = sum(map(len, self.cloud.values())) <= spans
+        is_short = sum(map(len, self.cloud.values())) <= max_spans
         return self if is_short else CausalContext(self.vector)
 
     def _set_cloud(self, replica_id: str, spans: list[Span]) -> None:
@@ -166,15 +168,15 @@ class CausalContext:
         A range moves into ``vector`` once no earlier write is missing.
         """
         last = self.vector.get(replica_id, 0)
-        done = 0
+        absorbed = 0
         for span_first, span_last in spans:
             if span_first > last + 1:
                 break
             last = max(last, span_last)
-            done += 1
-        if done:
+            absorbed += 1
+        if absorbed:
             self.vector[replica_id] = last
-            spans = spans[done:]
+            spans = spans[absorbed:]
         if spans:
             self.cloud[replica_id] = spans
         else:

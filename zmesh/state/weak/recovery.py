@@ -1,5 +1,8 @@
 """Recovers the weak store from a disk that is empty, damaged or rolled back (docs/design/10-shared-state.md).
 
+Keys are divided into *shards*, and ``number`` is always a shard's number. Each of a few nodes, the shard's *replicas*,
+has a *copy* of it. An *epoch* is the mesh's agreed list of the nodes that store shards.
+
 Each write is identified by a *dot*: the writer's replica id and a counter. The replica id normally belongs to the disk,
 whereas a *fresh* id belongs to one process. The disk's *serial* is a number that grows as the disk changes. The Raft
 store has a copy of the serial, so a disk with a lower one is *behind*, and has lost data.
@@ -37,19 +40,21 @@ class RollbackRecovery:
     def __init__(
         self, own: str, incarnation: int, shard_map: ShardMap, wall_ms: Callable[[], int], incidents: IncidentLog
     ) -> None:
-        self._own = own
+        self._node_id = own
         self._fresh_id = fresh_replica_id(own, incarnation)
         self._shard_map = shard_map
         self._wall_ms = wall_ms
         self._incidents = incidents
+        # The empty disk is a placeholder until ``open``.
         self._disk: ShardsDisk = MemoryDisk(own, incarnation)
+        # The history stores the serial, and this node's *partners*: the nodes that may have received its writes.
         self._history = DiskHistory(own, self._disk, wall_ms)
         self._is_open = False
         self.incomplete = IncompleteShards(own)
         # Maps each shard that has not been used since the start to whether another copy has been merged into it.
         self.unverified: dict[int, bool] = {}
         # For shards that are written under the fresh replica id, this has the last counter of the disk's replica id.
-        self._own_counters: dict[int, int] = {}
+        self._disk_id_counters: dict[int, int] = {}
         self._is_behind = False  # The disk's serial was outdated, and some shards have not caught up yet.
         self._has_reported_rollback = False
 
@@ -57,7 +62,7 @@ class RollbackRecovery:
         """Read what the disk has recorded about its own past."""
         self._disk = disk
         self.incomplete.add(disk.incomplete)
-        self._history = DiskHistory(self._own, disk, self._wall_ms)
+        self._history = DiskHistory(self._node_id, disk, self._wall_ms)
         # Only the partners of earlier runs can know dots that the disk has forgotten.
         self.unverified = dict.fromkeys(range(SHARDS), False) if self._history.former else {}
         self._is_open = True
@@ -94,7 +99,7 @@ class RollbackRecovery:
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
     def check_serial(self, witnessed: int) -> None:
-        """Compare the disk's serial with the one in the Raft store. Call this once, before the first epoch."""
+        """Compare the disk's serial with ``witnessed``, the Raft store's. Call this once, before the first epoch."""
         if self._history.is_behind(witnessed):
             self._is_behind = True
             self.incomplete.add(range(SHARDS))
@@ -114,6 +119,7 @@ class RollbackRecovery:
 
         A copy that was restored together with the Raft store does not count: it is all that is left of its mesh.
         """
+        # The disk stores why each shard is incomplete. ``RESTORED`` means that it comes from a backup.
         return self._is_behind or any(self._disk.incomplete.get(number) != RESTORED for number in self.incomplete)
 
     def mark_caught_up(self, numbers: Iterable[int]) -> bool:
@@ -156,9 +162,11 @@ class RollbackRecovery:
     def misses_replica(self, number: int) -> bool:
         """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
         shard_map = self._shard_map
-        chosen = shard_map.choose(shard_map.candidates)
-        listed = shard_map.live_nodes_of_full_epoch() or chosen
-        return self._history.misses_replica(number, shard_map.candidates, chosen, listed)
+        # It is unknown among which nodes the shard was placed in earlier runs, so check each possibility: all that can
+        # store shards, those that do so without an epoch, and those that the epoch of a large mesh lists.
+        fallback_nodes = shard_map.choose(shard_map.candidates)
+        epoch_nodes = shard_map.live_nodes_of_full_epoch() or fallback_nodes
+        return self._history.misses_replica(number, shard_map.candidates, fallback_nodes, epoch_nodes)
 
     def choose_replica_id(self, number: int, shard: Shard, *, is_missing: bool) -> None:
         """Switch an unverified shard to the fresh replica id, unless the stored id's last counter is confirmed.
@@ -170,16 +178,20 @@ class RollbackRecovery:
         was_merged = self.unverified.pop(number)
         is_unanswered = not was_merged and not self._shard_map.is_alone(number)
         is_counter_uncertain = is_missing or is_unanswered
+        # Fresh ids are rate-limited, because replicas must remember each one forever.
         if is_counter_uncertain and self._history.may_write_fresh:
-            self._own_counters[number] = shard.last_counter
+            self._disk_id_counters[number] = shard.last_counter
             shard.continue_as(Dot(self._fresh_id, 0))
 
     def counter_to_store(self, number: int, last_counter: int) -> int:
         """Return the counter to store for a shard, which must belong to the disk's replica id, not the fresh id."""
-        return self._own_counters.get(number, last_counter)
+        return self._disk_id_counters.get(number, last_counter)
 
     def has_stored_writes(self, number: int, shard: Shard, replica_id: str) -> bool:
-        """Whether a copy has all that this node has stored under one of its ids. A copy that was dropped may not."""
+        """Whether ``shard`` contains every write that this node has stored under ``replica_id``, one of its own ids.
+
+        Writes can be missing if this node has dropped its copy of the shard since then.
+        """
         if replica_id == self._disk.replica_id:
             return shard.context.vector.get(replica_id, 0) >= self.counter_to_store(number, shard.last_counter)
         # Writes under an earlier fresh id are all here if this is still the copy that was loaded from the disk.
@@ -187,14 +199,15 @@ class RollbackRecovery:
 
     def to_store(self, number: int, commit: Commit) -> Commit:
         """A commit with the counter of the disk's replica id, from which the next start continues."""
-        if number not in self._own_counters:
+        if number not in self._disk_id_counters:
             return commit
+        # The fresh id's counter began at 0. Once it has advanced, the id counts against the rate limit.
         if commit.last_counter:
             self._history.wrote_fresh()
 
         # If other nodes have sent writes of the disk's replica id beyond its stored counter, the disk was rolled back.
         known = commit.context.last_of(self._disk.replica_id)
-        if known > self._own_counters[number]:
-            self._own_counters[number] = known
+        if known > self._disk_id_counters[number]:
+            self._disk_id_counters[number] = known
             self._report_rollback()
-        return commit._replace(last_counter=self._own_counters[number])
+        return commit._replace(last_counter=self._disk_id_counters[number])

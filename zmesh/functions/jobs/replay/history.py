@@ -1,7 +1,8 @@
 """Defines the entries of a job's history, and computes their replay order (docs/spec/15-jobs.md).
 
 A job's *history* records the outcome of each of its operations, such as steps and sleeps. A later attempt *replays* the
-job: it runs the function from the top, and gets the recorded outcomes instead of repeating the operations.
+job: it runs the function from the top, and gets the recorded outcomes instead of repeating the operations. A step can
+have operations of its own. The job or step that has started an operation is that operation's *scope*.
 
 Each record is an ``Entry``, with the positions at which its operation began and ended. ``ScopeHistory`` turns the
 entries of one job or step into a sorted list of ``ReplayEvent`` objects, which ``driver.py`` follows. For example, a
@@ -56,6 +57,7 @@ class OperationKind(enum.StrEnum):
     CHILD = "child"  # The job waited for the result of another job.
     # A task asked for an idempotency key. This is recorded so that a replay gives the same key to the same task.
     KEY = "key"
+    # The entry records when timers expired and threads finished, so that a replay sees them in the same order.
     WAKEUPS = "wakeups"
     # The entry records an event of the whole job or step, such as its cancellation.
     SCOPE = "scope"
@@ -92,7 +94,9 @@ FAILURES: Final = (EntryOutcome.ERROR, EntryOutcome.UNSTORABLE, EntryOutcome.ABA
 class Entry(msgspec.Struct, array_like=True, frozen=True):
     """One record in a job's history. Entries in the older storage formats 3 and 4 have only ``step`` and ``data``."""
 
+    # ``step`` describes an operation of any kind, and not only a step. ``step.kind`` is an ``OperationKind``.
     step: JobStep
+    # The content depends on ``outcome``. Usually it is the encoded result or error.
     data: bytes
     outcome: EntryOutcome = EntryOutcome.RESULT
     # This identifies the operation across all attempts of the job. It is a hash of ``digest`` and ``occurrence``.
@@ -119,6 +123,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     changes: bytes = b""
     # This tells identical calls apart: the first has 1, the second 2, and so on. It is 0 before storage format 6.
     occurrence: int = 0
+    # This identifies the asyncio task that made the call, so that identical calls of different tasks are not mixed up.
     origin: CallOrigin = CallOrigin()
     # These are checksums of the arguments (``Step.checksums``). zmesh 0.6 stores none for a step with an id.
     checksums: tuple[int, ...] = ()
@@ -161,6 +166,7 @@ def wrap_reference(write: Put, reference: bytes) -> bytes:
 
 def step_key(scope: str, alias: str) -> str:
     """Return a step's store key, without the job's prefix. ``scope`` is non-empty for a step inside another step."""
+    # A leading dot marks a nested step. The key does not name the enclosing step.
     return f"{JOB_STEP}.{alias}" if scope else JOB_STEP + alias
 
 
@@ -215,7 +221,7 @@ class ScopeHistory:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
         # Both are positions in the history. ``end`` is the last position. ``progress`` is the start of the last
-        # successful operation, not counting sleeps and waits for other jobs.
+        # successful operation, not counting sleeps and waits for other jobs. A retry reruns the failures after it.
         self.end = START
         self.progress = START
         # This is the position of the job's cancellation in the history, or None. A retry resets it to None.
@@ -237,17 +243,18 @@ class ScopeHistory:
     def _load(self, entries: Sequence[Entry]) -> None:
         """Index the entries, which must be sorted by ``ended``, and build the list of events to replay."""
         ends = [entry.ended for entry in entries]
+        # The last turn and the latest time may come from different entries.
         self.end = max(turn for turn, _ in ends), max(time_us for _, time_us in ends)
         rewinds = _Cuts(entries, EntryOutcome.REWOUND)
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
-        first_unblocked_at = unblocks.next_start(START)
+        first_unblocked_at = unblocks.earliest_start(START)
         self.is_unblocked = first_unblocked_at != NEVER
 
         wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
         others = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
         events = []
         for entry in self._index(others, rewinds):
-            events += self._plan_entry(entry, rewinds.next_start(entry.ended), unblocks.next_start(entry.ended))
+            events += self._plan_entry(entry, rewinds.earliest_start(entry.ended), unblocks.earliest_start(entry.ended))
 
         # Near a cut, a wakeup is replayed only if the job has reacted to it, by starting or abandoning an operation.
         abandoned_at = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
@@ -255,8 +262,8 @@ class ScopeHistory:
         started_at = [entry.began for entry in others if entry.alias]
         reactions = sorted(abandoned_at + started_at)
         for entry in wakeups:
-            cut = min(rewinds.next_start(entry.ended), unblocks.next_start(entry.ended))
-            events += _wakeup_events(entry, reactions, cut)
+            cut_start = min(rewinds.earliest_start(entry.ended), unblocks.earliest_start(entry.ended))
+            events += _wakeup_events(entry, reactions, cut_start)
 
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
 
@@ -264,7 +271,7 @@ class ScopeHistory:
         """Fill ``opened``, ``failures`` and ``_results``. Returns the entries that still matter to a replay."""
         kept = []
         for entry in entries:
-            rewound_to = rewinds.next_start(entry.ended)
+            rewound_to = rewinds.earliest_start(entry.ended)
             is_within_cut = entry.ended >= rewound_to
             if is_within_cut and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 # The job was retried after this failure, so the operation starts afresh: forget its deadline and retry
@@ -295,10 +302,10 @@ class ScopeHistory:
         ``rewound_to`` and ``unblocked_at`` are the positions from which a later retry or ``Job.unblock`` lets the job
         take another path, or ``NEVER``. The order of entries is enforced only before the earlier of the two.
         """
-        cut = min(rewound_to, unblocked_at)
+        cut_start = min(rewound_to, unblocked_at)
 
         if entry.outcome in MARKERS:
-            return self._plan_marker(entry, cut)
+            return self._plan_marker(entry, cut_start)
         if entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL:
             self._note_cancellation(entry.ended)
 
@@ -316,9 +323,10 @@ class ScopeHistory:
         if is_progress and entry.began < rewound_to:
             self.progress = max(self.progress, entry.began)
 
-        # Within a cut, the job may take another path, so the replay does not expect the operation.
+        # Within a cut, the job may take another path, so the replay does not expect the operation. If the job was
+        # unblocked, its code has changed, so this also applies to an operation that was still running at the cut.
         is_unblocked_later = unblocked_at != NEVER
-        if entry.began >= cut or (is_unblocked_later and entry.ended >= cut):
+        if entry.began >= cut_start or (is_unblocked_later and entry.ended >= cut_start):
             return []
 
         is_abandoned = entry.outcome is EntryOutcome.ABANDONED
@@ -326,18 +334,18 @@ class ScopeHistory:
         if not may_be_skipped:
             self.required[entry.of_try] = entry
         events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
-        if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
+        if entry.ended < cut_start and entry.outcome is not EntryOutcome.OPEN:
             self.ordered.add(entry.of_try)
             action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
             events.append(ReplayEvent(entry.ended, action, entry))
         return events
 
-    def _plan_marker(self, marker: Entry, cut: Position) -> list[ReplayEvent]:
+    def _plan_marker(self, marker: Entry, cut_start: Position) -> list[ReplayEvent]:
         """Return the replay events for a cancellation, a retry or a ``Job.unblock``."""
         if marker.outcome is EntryOutcome.CANCELLED:
             self._note_cancellation(marker.ended)
             return [ReplayEvent(marker.ended, Action.CANCEL, marker)]
-        is_within_later_cut = marker.ended >= cut
+        is_within_later_cut = marker.ended >= cut_start
         return [] if is_within_later_cut else [ReplayEvent(marker.ended, Action.RESTART, marker)]
 
     def _note_cancellation(self, position: Position) -> None:
@@ -369,7 +377,7 @@ class ScopeHistory:
             self.failures.pop(entry.of_try, None)
 
 
-def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
+def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut_start: Position) -> list[ReplayEvent]:
     """Return the replay events for the wakeups (expired timers and finished threads) that ``entry`` records.
 
     The last wakeups before a failure are left out. One of them may be the timeout that made the job fail, and replaying
@@ -378,15 +386,15 @@ def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut: Position) -
     Args:
         entry: A history entry of kind ``WAKEUPS``.
         reactions: The sorted positions at which the job started an operation, or stopped waiting for one. A wakeup is
-            kept only if one of them lies between the wakeup and ``cut``.
-        cut: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
+            kept only if one of them lies between the wakeup and ``cut_start``.
+        cut_start: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
     turn, _ = entry.ended
     for group in decode_wakeups(entry.data):
         position = turn, group.time_us
-        if cut != NEVER:
-            reactions_in_between = bisect_right(reactions, cut) - bisect_right(reactions, position)
+        if cut_start != NEVER:
+            reactions_in_between = bisect_right(reactions, cut_start) - bisect_right(reactions, position)
             if reactions_in_between <= 0:
                 continue
         events.append(ReplayEvent(position, Action.WAKE, entry, group))
@@ -436,7 +444,7 @@ class _Cuts:
             self._earliest.append(min(self._earliest[-1], cut.began))
         self._earliest.reverse()
 
-    def next_start(self, position: Position) -> Position:
+    def earliest_start(self, position: Position) -> Position:
         """Return the earliest start among the cuts that end after ``position``, or ``NEVER`` if there is none.
 
         If the result is not greater than ``position``, that position lies within a cut.

@@ -10,6 +10,7 @@ All writes go through the attempt's ``Claim``, which rejects them once another w
 
 A job's record names the oldest *storage format* that can represent its history. The journal raises that number only
 when an entry needs it, so that workers with an older zmesh can run as many jobs as possible (see ``legacy.py``).
+``JOB_FORMAT`` is the latest format, 6.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from zmesh.state.strong.access_check import JOB_STEP
 # A job can record at most this many steps, because a worker reads them all to resume the job. Each sleep counts as a
 # step, and so does each question (a wait for a user's input).
 MAX_STEPS: Final = 10_000
-# The size of a job's history is limited, because a worker holds it in memory to replay it.
+# The size of a job's history is limited to 256 MiB, because a worker holds it in memory to replay it.
 MAX_DATA_BYTES: Final = 256 * KIB * KIB
 # A job's status includes the size of its history. To save writes, that size is updated only after growing this much.
 DATA_BYTES_TOLERANCE: Final = 256 * KIB
@@ -211,6 +212,7 @@ class JobJournal:
         if not self._is_format_6:
             self._is_format_6 = True
             self._claim.update(format=JOB_FORMAT)
+            # Store the defaults again, now with the prefix that makes the oldest workers decline the job.
             self.add(self.put_value(JOB_DEFAULTS, self._defaults))
 
     def put_value(self, name: str, value: bytes) -> Put:
@@ -229,6 +231,7 @@ class JobJournal:
 
     def add(self, *writes: Write, is_outcome: bool = False) -> Group:
         """Queue writes that belong in one transaction."""
+        # A cancellation drops only the outcomes that were queued before it. Those of later cleanup code are stored.
         group = Group(writes, is_outcome=is_outcome and not self._claim.is_cancelled)
         self._groups.append(group)
         return group
@@ -296,7 +299,10 @@ class JobJournal:
             self._is_flush_scheduled = False
 
     def take_batch(self) -> list[Write]:
-        """Return the next batch of queued writes, to include in the transaction that ends the attempt."""
+        """Return the next batch of queued writes, to include in the transaction that ends the attempt.
+
+        The writes also stay in the queue.
+        """
         _, writes = self._next_batch()
         return writes
 

@@ -3,6 +3,9 @@
 An ephemeral node, such as a container, may vanish with its disk. So a sender *keeps* its messages to such a node, the
 *holder*, until they are handled. When the holder shuts down, it leaves a *bookmark* on a few permanent nodes, the
 *trustees*. The bookmark says how far the holder has handled a sequence (the messages to one agent at one priority).
+
+A message has *ended* when the sender need not keep it any more, for example because it was handled or is a dead letter.
+A sequence is *stranded* if its holder is down or its agent has moved, and *lost* if it stays so.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class KeptRecovery:
         copies: LetterCopies,
     ) -> None:
         self._runtime = runtime
-        self._peers = peers
+        self._initial_sync = peers
         self._locator = locator
         self._exchange = exchange
         self._kept = kept
@@ -81,8 +84,8 @@ class KeptRecovery:
         """
         deadline = self._runtime.clock() + timeout_s
         for agent_id in self._kept.pending_agents():
-            if not self._peers.is_complete():
-                await self._peers.wait_for_agent(agent_id, deadline - self._runtime.clock())
+            if not self._initial_sync.is_complete():
+                await self._initial_sync.wait_for_agent(agent_id, deadline - self._runtime.clock())
 
     def close(self) -> None:
         for task in self._running.values():
@@ -115,6 +118,7 @@ class KeptRecovery:
             return False
         if bookmark is not None:
             failed = set(bookmark.failed)
+            # The holder's dead letters are gone with it, so recreate them here. Without any, skip the search.
             keys = [key for key in self._kept.unfinished(sequence) if key.number in failed] if failed else []
             await self._copies.make_dead_letters(holder, keys, FAILED.format(holder), attempts=1)
             self._kept.end_up_to(sequence, bookmark.ended)
@@ -122,16 +126,19 @@ class KeptRecovery:
 
         # There is no bookmark, so the decision waits until the agent is on a node again.
         has_successor = self._locator.home_of(to_agent) is not None
+        # A sequence is unobserved if its messages may have been handled while this node was down.
         if has_successor and self._kept.is_unobserved(sequence):
             keys = list(self._kept.unfinished(sequence))
+            # No attempt is known to have failed. With 0 attempts, these dead letters cannot push out others.
             await self._copies.make_dead_letters(holder, keys, UNKNOWN.format(holder), attempts=0)
+        # Without a holder, all messages have ended in the meantime, so nothing is left to wait for.
         return has_successor or self._kept.holder_of(sequence) is None
 
     async def _fetch(self, holder: str, sequence: OutboxKey) -> Bookmark | None:
         """Fetch the holder's bookmark. Keep trying while this node may not have discovered all trustees yet."""
         first = self._kept.first_number(sequence)
         while True:
-            knows_all_trustees = self._peers.is_complete()
+            knows_all_trustees = self._initial_sync.is_complete()
             bookmark = await self._exchange.fetch(holder, *sequence, first)
             if bookmark is not None or knows_all_trustees:
                 return bookmark

@@ -2,7 +2,11 @@
 
 A *dead letter* is a message that has failed for good, and is stored until an operator replays or purges it, which
 *resolves* it. An ephemeral machine may vanish with its disk. So it reports each of its dead letters, the *original*, to
-the sender (``reporter.py``), which makes a copy from the message that is still in its outbox.
+the sender (``reporter.py``), which makes a copy from the message that it has *kept* in its outbox.
+
+The receiver reports FAILED for a new dead letter, and this node answers COPIED, or UNKNOWN if it cannot make a copy.
+Either side says RESOLVED when the other can delete its dead letter. A ``LetterKey`` identifies the message on both
+sides, whereas a dead letter's number (the field ``letter``) is local to one node.
 """
 
 from __future__ import annotations
@@ -31,14 +35,16 @@ Processes = tuple[tuple[str, int], ...]
 
 class LetterCopy(NamedTuple):
     letter: int  # The copy has this number among this node's dead letters.
-    node_id: str  # This node has the original.
+    node_id: str  # The ephemeral node that has the original.
 
 
 class LetterCopies:
     """Stores, hides and deletes the copies, as the receivers report.
 
-    A copy is an unsent dead letter of this node, so a replay puts it into the outbox. It is hidden while the machine
-    with the original is up. The mesh thus lists each dead letter once, and replaying all of them delivers it once.
+    Copies share the inbox's table with this node's own dead letters. They are marked as *unsent*, so a replay puts them
+    into the outbox. A copy is hidden while the machine with the original is up.
+
+    The mesh thus lists each dead letter once, and replaying all of them delivers it once.
     """
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, outbox: DurableOutbox, inbox: DurableInbox) -> None:
@@ -49,9 +55,9 @@ class LetterCopies:
         self._table = inbox.table
         self._copies: dict[LetterKey, LetterCopy] = {}
         self._is_loaded = False
-        # Maps each copy to the processes of the machine that has its original.
-        self._originals: dict[LetterKey, Processes] = {}
-        self._holders: dict[Processes, str] = {}  # These machines were last seen up. The values are their names.
+        # Maps each copy to its *holder*: the machine that has the original, identified by its processes.
+        self._holder_of: dict[LetterKey, Processes] = {}
+        self._live_holders: dict[Processes, str] = {}  # Maps the holders that were last seen up to machine names.
         # Maps each copy that was replayed or purged to the node that has its original.
         self._resolved: dict[LetterKey, str] = {}
         self._to_notify: dict[str, None] = {}  # These nodes get their part of ``_resolved`` when they return.
@@ -59,7 +65,7 @@ class LetterCopies:
 
     def is_hidden(self, letter: DeadLetter) -> bool:
         """Whether a dead letter is a copy whose original is on a running machine."""
-        return self._is_up(self._originals.get(key_of_entry(letter.message), ()))
+        return self._is_up(self._holder_of.get(key_of_entry(letter.message), ()))
 
     def _is_up(self, processes: Processes) -> bool:
         registry = self._registry
@@ -78,7 +84,7 @@ class LetterCopies:
         try:
             async with self._lock:
                 await self._load()
-                self._holders[processes] = machine
+                self._live_holders[processes] = machine
                 applying = (self._apply(node_id, processes, report) for report in distinct.values())
                 states = await asyncio.gather(*applying)
         except JournalError as error:
@@ -91,7 +97,8 @@ class LetterCopies:
     async def make_dead_letters(self, node_id: str, keys: list[LetterKey], error: str, *, attempts: int) -> None:
         """Make dead letters of kept messages whose node cannot report on them. Raises ``JournalError``.
 
-        If ``attempts`` is 0, a full table of dead letters refuses the messages, and they stay in the outbox.
+        ``attempts`` is the number of failed tries to record. Dead letters with 0 attempts may not push out others, so
+        if the table is full, their messages stay in the outbox.
         """
         count = 0
         for start in range(0, len(keys), LETTERS_PER_ACK):
@@ -100,7 +107,7 @@ class LetterCopies:
             ]
             async with self._lock:
                 await self._load()
-                copying = (self._apply(node_id, self._originals.get(report.key, ()), report) for report in reports)
+                copying = (self._apply(node_id, self._holder_of.get(report.key, ()), report) for report in reports)
                 states = await asyncio.gather(*copying)
             count += states.count(LetterState.COPIED)
         if count:
@@ -126,7 +133,8 @@ class LetterCopies:
         copy = copy or await self._store(node_id, report)
         if copy is None or copy.node_id != node_id:
             return LetterState.UNKNOWN
-        self._originals[key] = processes
+        self._holder_of[key] = processes
+        # The copy is stored, so the outbox can delete the message.
         self._outbox.kept.end(key)
         return LetterState.COPIED
 
@@ -136,13 +144,15 @@ class LetterCopies:
         if message is None:
             return None
         message.from_node = self._runtime.node_id
+        # Naming the receiver's node marks the dead letter as unsent.
         message.node = node_id
+        # A replay starts afresh: without earlier attempts, and without the suspicion of having crashed a node.
         message.earlier_attempts = 0
         message.is_poison_candidate = False
         self._inbox.letter_expiries.add(message, [message.message_id])
         failure = FailedAttempts(report.error, self._runtime.wall_ms(), report.attempts)
         letter: int = await wait_for_callback(partial(self._table.dead_letter_unsent, message, failure))
-        if not letter:  # The table has no room for refused messages, and has reported that.
+        if not letter:  # The table has no room for dead letters with 0 attempts, and has reported that.
             return None
         copy = self._copies[report.key] = LetterCopy(letter, node_id)
         if len(self._copies) > MAX_DEAD_LETTERS:  # The table has dropped the oldest.
@@ -151,7 +161,7 @@ class LetterCopies:
 
     def _forget(self, key: LetterKey) -> None:
         self._copies.pop(key, None)
-        self._originals.pop(key, None)
+        self._holder_of.pop(key, None)
 
     async def purge(self, letters: list[int] | None) -> int:
         """Delete these dead letters, or with None, all except the hidden copies. Raises ``JournalError``."""
@@ -176,16 +186,17 @@ class LetterCopies:
 
     def mesh_changed(self) -> None:
         """Report the copies whose originals are gone, and tell nodes that are back which copies were resolved."""
-        stopped = [processes for processes in self._holders if not self._is_up(processes)]
+        stopped = [processes for processes in self._live_holders if not self._is_up(processes)]
         for processes in stopped:
-            machine = self._holders.pop(processes)
-            count = list(self._originals.values()).count(processes)
+            machine = self._live_holders.pop(processes)
+            count = list(self._holder_of.values()).count(processes)
             if count:
                 self._report_kept(machine, count)
 
         for node_id in list(self._to_notify):
             if node_id not in self._registry.table.nodes:
                 del self._to_notify[node_id]
+            # The incarnation is 0 while the registry knows no process of the node.
             elif self._registry.incarnation_of(node_id) and self._registry.is_alive(node_id):
                 del self._to_notify[node_id]
                 keys = (key for key, holder in self._resolved.items() if holder == node_id)

@@ -6,6 +6,9 @@ wants, and its ``publications`` list groups for which subscribers should connect
 whose subscriptions match a group that it publishes to, and that node then connects.
 
 ``NodeRecord.is_revision_7`` is true for a node of version 0.7 or later. All other nodes are called *older* here.
+
+A *group* is a name to which agents publish, and a *topic* is a group's name or pattern as encoded on the wire. An
+*observer*, such as ``zmesh listen``, watches a group without joining it.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ TIDY_INTERVAL_S: Final = 30.0
 
 def max_unicast_bytes_of(runtime: NodeRuntime, record: NodeRecord) -> int:
     """Return the largest published message that a peer accepts over its link. An old version has the limit 0."""
+    # A record is truncated if an old node has forwarded it without the newer fields. Assume this node's limit then.
     return runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
 
 
@@ -72,6 +76,7 @@ class PublisherConnections:
 
         ``announce`` sets ``subscriptions`` in this node's record. ``away`` has the peers that are dead or have left.
         """
+        # ``peers`` has all known peers, whereas ``_subscriptions.peers`` has only those to which this node connects.
         self.peers: dict[str, PublishingPeer] = {}
         self.is_client = False
         self.mesh_size = 1
@@ -80,13 +85,17 @@ class PublisherConnections:
         self._subscriptions = subscriptions
         self._observers = observers
         self._away = away
+        # The listing maintains the ``subscriptions`` in this node's record.
         self._listing = ListedGroups(runtime, announce)
+        # Catching up fetches what a peer has published between a subscription's start and its arrival at the peer.
         self._catch_up = CatchUp(runtime, unicast, subscriptions, observers)
+        # This index finds peers by the ``publications`` in their records.
         self._publications: WildcardIndex[str] = WildcardIndex()
         self._older_publishers: dict[str, None] = {}
         # This has the latest invitation of each publisher, which may arrive before the publisher's record.
         self._invitations: dict[str, PublisherInvitation] = {}
         self.is_wide = False
+        # This is true while any local agent has joined or observes a group.
         self._is_in_groups = False
         self._is_closed = False
         self._tidy_timer: asyncio.TimerHandle | None = None
@@ -121,13 +130,14 @@ class PublisherConnections:
         if self._subscriptions.is_joined(topic):
             self._catch_up.joined_at.setdefault(topic, self._runtime.clock())
             for node_id, peer in self._subscriptions.peers.items():
+                # A feed is the subscription to one topic at one publisher.
                 feed = peer.feeds.get(topic)
                 is_unconfirmed = feed is not None and not feed.is_confirmed
                 if is_unconfirmed and self.peers[node_id].record.is_revision_7:
                     self._catch_up.start(peer)
 
     def left(self, topic: bytes) -> None:
-        """Note that the last member or the last observer of a topic has left."""
+        """Note that the last local subscriber or observer of a topic has left."""
         if not self._subscriptions.is_joined(topic):
             self._catch_up.joined_at.pop(topic, None)
         self._tidy_later()
@@ -196,7 +206,7 @@ class PublisherConnections:
 
     def update_peer(self, record: NodeRecord, address: PeerAddress | None) -> None:
         """Follow a peer's latest record. ``address`` is that of its publish socket, if known."""
-        self._unlist(record.node_id)
+        self._remove_from_indexes(record.node_id)
         self.peers[record.node_id] = PublishingPeer(record, address)
         for pattern in record.publications:
             self._publications.add(pattern, record.node_id)
@@ -205,12 +215,13 @@ class PublisherConnections:
         self._update(record, address)
 
     def forget_peer(self, node_id: str, *, may_return: bool) -> None:
-        self._unlist(node_id)
+        """Drop a peer. With ``may_return``, remember when, in order to catch up if the same process comes back."""
+        self._remove_from_indexes(node_id)
         self.peers.pop(node_id, None)
         self._invitations.pop(node_id, None)
         self._disconnect(node_id, may_return=may_return)
 
-    def _unlist(self, node_id: str) -> None:
+    def _remove_from_indexes(self, node_id: str) -> None:
         self._older_publishers.pop(node_id, None)
         if node_id in self.peers:
             for pattern in self.peers[node_id].record.publications:
@@ -223,7 +234,7 @@ class PublisherConnections:
             self._withdraw_from_unused()
             return
         # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell which: a
-        # peer does not set that flag for broadcasts over the spanning trees.
+        # peer does not set that flag for the broadcasts of a wide mesh, which nodes forward to each other instead.
         for node_id, peer in self.peers.items():
             if node_id not in self._away:
                 self._connect(peer.record, peer.address)
@@ -263,8 +274,9 @@ class PublisherConnections:
     def _is_needed(self, record: NodeRecord) -> bool:
         if self.is_wide and record.node_id in self._older_publishers:
             return self._is_in_groups
-        # An older node that has yet to publish also stays connected. It would take the end of this node's subscription
-        # to broadcasts for an answer to its announcement, and would not wait for a new connection.
+        # Keep an existing connection, even to an older node that has not published yet. Before its first message, such
+        # a node waits until each peer has subscribed or declined. It would mistake a disconnection for declining, and
+        # publish before this node has reconnected.
         if self._is_connected(record) or self._is_invited_by(record):
             return True
         if self.is_wide:

@@ -50,9 +50,10 @@ from zmesh.transport.zeromq import (
 
 # An attempt checks at this interval whether an address has been resolved, and whether it has been abandoned.
 POLL_MS: Final = 50
-# A refusal takes one round trip. A longer silence is probably caused by a firewall.
+# A closed port refuses a TCP connection within one round trip. A longer silence is probably caused by a firewall.
 PROBE_TIMEOUT_S: Final = 1.0
-# A machine that has no rulings sends this digest.
+# A request has a digest of the rulings (such as revocations) that the machine knows, so that the CA can send the rest.
+# This value stands for none. It is not 0, which marks an old version that cannot read rulings.
 NO_RULINGS: Final = 1
 # The spare addresses are asked only after this delay, because another CA would report the request as refused.
 SPARE_AFTER_S: Final = 0.5
@@ -81,8 +82,9 @@ def enrol(
     authority's reason, or with the failure at each address.
 
     The ``spare`` addresses are asked if the invitation's addresses are silent, which happens when a server in a cloud
-    does not know its public address. Spare addresses may lead to other members, so a refusal there is not final. See
-    ``Authority.enrol`` for ``needs_name``.
+    does not know its public address. Spare addresses may lead to other members, so a rejection there is not final.
+
+    If ``name`` is taken, the CA adds a number to it. With ``needs_name``, this raises ``NameTaken`` instead.
     """
     request = make_request(invitation, name, keys)
     question = Enrol(
@@ -95,7 +97,7 @@ def enrol(
         needs_name,
     )
     answer = _ask(invitation, keys, question, timeout_s, is_abandoned, spare)
-    return replace(open_answer(invitation, keys, EnrolAnswer(answer.sealed), None), rulings=answer.rulings)
+    return replace(open_answer(invitation, keys, EnrolAnswer(answer.sealed), now_ms=None), rulings=answer.rulings)
 
 
 def renew(
@@ -103,10 +105,12 @@ def renew(
 ) -> Enrolment:
     """Ask the holders of the authority at the addresses in ``mesh`` to renew this machine's certificate.
 
+    ``mesh`` is not redeemed: it only supplies the mesh's addresses and public keys.
+
     Blocks as ``enrol`` does. Raises ``InvitationError``.
     """
     answer = _ask(mesh, machine.keys, Renew(machine.certificate, NO_RULINGS), timeout_s, is_abandoned)
-    return open_answer(mesh, machine.keys, EnrolAnswer(answer.sealed), None)
+    return open_answer(mesh, machine.keys, EnrolAnswer(answer.sealed), now_ms=None)
 
 
 def _ask(
@@ -162,7 +166,7 @@ class _EnrolmentAttempt:
             if is_abandoned():
                 return None
             if spare and timeout_s - left_s >= SPARE_AFTER_S:
-                self._start_unknown(spare)
+                self._start_unless_asked(spare)
                 spare = ()
             while not self._resolved_addresses.empty():
                 self._connect(*self._resolved_addresses.get())
@@ -176,7 +180,7 @@ class _EnrolmentAttempt:
         for dealer in self._dealers:
             dealer.close(linger=0)
 
-    def _start_unknown(self, addresses: Sequence[str]) -> None:
+    def _start_unless_asked(self, addresses: Sequence[str]) -> None:
         for address in addresses:
             if parse_peer_address(address) not in map(parse_peer_address, self._asked):
                 self._start(address)
@@ -200,6 +204,7 @@ class _EnrolmentAttempt:
 
     def _connect(self, address: str, host: str, port: int) -> None:
         keys = self._keys
+        # ``gate_public`` is the CURVE server key that the handshake ports of all nodes share.
         dealer = client_socket(self._context, keys.curve_public, keys.curve_secret, self._invitation.gate_public)
         self._dealers[dealer] = address
         self._poller.register(dealer, zmq.POLLIN | zmq.POLLOUT)
@@ -212,6 +217,7 @@ class _EnrolmentAttempt:
         try:
             dealer.send(self._frame, zmq.NOBLOCK)
             self._poller.register(dealer, zmq.POLLIN)
+            # Record this reason in advance. It is shown only if no answer replaces it before the timeout.
             self._failure_reasons[self._dealers[dealer]] = "it did not reply to the join request"
         except zmq.Again:
             self._failure_reasons[self._dealers[dealer]] = "the connection was lost"

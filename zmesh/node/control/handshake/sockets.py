@@ -66,7 +66,9 @@ class _Dial(Struct):
 
     port: int
     path: NetworkPath = DIRECT
+    # The question can ask the peer to dial back, or to act as a relay.
     question: RelayQuestion = RelayQuestion.NOTHING
+    # A report says that one node cannot dial another. It travels through a third member.
     report: PathReport | None = None
     dealers: list[_Dealer] = field(default_factory=list)
 
@@ -110,7 +112,7 @@ class HandshakeSockets:
         self._on_unresolved = on_unresolved
         self._resolver = Resolver()
         self._dials: dict[int, _Dial] = {}
-        self.opened = 0
+        self.opened = 0  # This counts all sockets that were ever opened.
 
     def answering(self, is_overdue: Callable[[int], bool]) -> set[str]:
         """The addresses at which a CURVE handshake or an answer is pending, and not overdue. Safe on any thread."""
@@ -153,7 +155,7 @@ class HandshakeSockets:
         for dial in list(self._dials):
             self.close(dial)
 
-    def _resolved(self, dial: int, host: str, addresses: tuple[str, ...], error: str) -> None:
+    def _resolved(self, dial: int, _host: str, addresses: tuple[str, ...], error: str) -> None:
         if dial not in self._dials:
             return
         if error:
@@ -166,6 +168,7 @@ class HandshakeSockets:
         address = (host, self._dials[dial].port)
         try:
             with needs_files():
+                # ``gate_public`` is the CURVE server key that the introduction ports of all nodes share.
                 socket = client_socket(
                     self._context, identity.curve_public, identity.curve_secret, identity.gate_public
                 )
@@ -183,7 +186,7 @@ class HandshakeSockets:
         with contextlib.suppress(OSError):
             connect(socket, endpoint_of(*address), self._dials[dial].path)
 
-    def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
+    def _send_request(self, dial: int, address: _Address, socket: zmq.Socket[bytes]) -> None:
         if dial not in self._dials:
             return
         request = replace(self._request(), question=self._dials[dial].question, report=self._dials[dial].report)
@@ -193,17 +196,18 @@ class HandshakeSockets:
             # The contacts in a report come from other nodes, so this node does not control their size.
             frame = encode_handshake(replace(request, report=None))
         try:
-            dealer.send(frame, zmq.NOBLOCK)
+            socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
             # The socket is not connected yet.
             return
-        self._reactor.unwatch(dealer)
-        self._reactor.watch(dealer, partial(self._receive, dial, address, dealer))
+        self._reactor.unwatch(socket)
+        self._reactor.watch(socket, partial(self._receive, dial, address, socket))
 
-    def _receive(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
-        if dial not in self._dials or not has_input(dealer):
+    def _receive(self, dial: int, address: _Address, socket: zmq.Socket[bytes]) -> None:
+        if dial not in self._dials or not has_input(socket):
             return
-        frames = dealer.recv_multipart()
+        frames = socket.recv_multipart()
+        # A valid answer has one frame. Pass on anything else as empty, which the caller cannot decode.
         self._on_answer(dial, address, frames[0] if len(frames) == 1 else b"")
 
     def _on_events(self, dial: int, address: _Address, dealer: _Dealer) -> None:
@@ -232,6 +236,10 @@ class HandshakeSockets:
 
 
 def _failure_of(event: MonitorEvent) -> DialFailure:
+    """Classify a failed handshake.
+
+    libzmq gives details for a wrong protocol or key. Otherwise it gives only an errno, which is EAGAIN after a timeout.
+    """
     if event.event != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
         return DialFailure.FOREIGN
     return DialFailure.SILENT if event.value == errno.EAGAIN else DialFailure.HUNG_UP
