@@ -15,7 +15,8 @@ from zmesh.patterns.machine.frames import POLLIN
 
 # The poll timeout is capped, because it must fit into a C integer.
 MAX_POLL_S: Final = 3600.0
-_NOTHING: Final = ((), math.inf)
+_NOTHING_WATCHED: Final = ((), math.inf)  # There are no descriptors, and no deadline.
+_DRAIN_BYTES: Final = 4096  # One read discards up to this many wakeup bytes.
 
 
 class WakeupDescriptor:
@@ -32,7 +33,7 @@ class WakeupDescriptor:
         self._user_end.setblocking(False)
         self._lock = threading.Lock()
         # The thread waits for these descriptors, until this deadline.
-        self._watched: tuple[tuple[int, ...], float] = _NOTHING
+        self._watched: tuple[tuple[int, ...], float] = _NOTHING_WATCHED
         self._is_set = False
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="zmesh-patterns-wakeup", daemon=True)
@@ -44,7 +45,7 @@ class WakeupDescriptor:
     def set(self) -> None:
         """Make the descriptor readable."""
         with self._lock, suppress(OSError):
-            self._watched = _NOTHING
+            self._watched = _NOTHING_WATCHED
             if not self._is_set:
                 self._thread_end.send(b"\0")
                 self._is_set = True
@@ -57,7 +58,7 @@ class WakeupDescriptor:
                 self._user_end.send(b"\0")
             if self._is_set:
                 self._is_set = False
-                self._user_end.recv(4096)
+                self._user_end.recv(_DRAIN_BYTES)
 
     def close(self) -> None:
         self._is_closed = True
@@ -80,6 +81,6 @@ class WakeupDescriptor:
                 ready = zmq.zmq_poll(polled, math.ceil(wait_s * 1000))
                 if own in dict(ready):
                     # The descriptors or the deadline have changed, or ``close`` was called.
-                    self._thread_end.recv(4096)
+                    self._thread_end.recv(_DRAIN_BYTES)
                     continue
             self.set()

@@ -164,6 +164,7 @@ def load_settings(
 
     Raises ``ConfigurationError``.
     """
+    # ``chosen_elsewhere`` merges the three sources: a flag overrides a variable, which overrides the file.
     return kind(**cast("dict[str, Any]", chosen_elsewhere(settings, vars(arguments), environment)))
 
 
@@ -198,7 +199,7 @@ _FOREIGN_COMMANDS = {
     **dict.fromkeys(("sub", "subscribe"), "zmesh listen --group NAME"),
     **dict.fromkeys(("broadcast", "pub"), "zmesh publish GROUP TEXT"),
 }
-# This maps a command group to its default subcommand: ``zmesh jobs`` runs ``zmesh jobs list``.
+# These are the default subcommands, by command group: ``zmesh jobs`` runs ``zmesh jobs list``.
 DEFAULTS = {"jobs": "list"}
 
 
@@ -287,6 +288,7 @@ class Parser(argparse.ArgumentParser):
             other_program = "zmesh" if self.prog == NODE_PROGRAM else NODE_PROGRAM
             advice = f"; it is an option of '{other_program}'"
         else:
+            # ``nearest`` returns "; did you mean ...?", or lists all known words if none is close.
             advice = nearest(flag, self._option_string_actions)
             if "did you mean" not in advice and self._takes_free_text():
                 advice = ": put -- before an argument that starts with -"
@@ -379,7 +381,7 @@ class Argument(msgspec.Struct, frozen=True):
     metavar: str = ""
     # This function converts the argument's text, and raises ``NetworkError`` if the text is invalid.
     parse: Callable[[str], Any] = check_utf_8
-    # These keyword arguments are passed on to ``ArgumentParser.add_argument``.
+    # These are keyword arguments for ``ArgumentParser.add_argument``, such as ``nargs``, not command-line options.
     options: Mapping[str, Any] = {}
 
     @property
@@ -470,7 +472,8 @@ class Command(msgspec.Struct, frozen=True):
     # If set, the command runs until it is interrupted. It would block the prompt of ``zmesh-node``, so it is not
     # allowed there.
     is_endless: bool = False
-    # This function takes the parsed arguments, and whether the output is JSON. It returns the arguments they imply.
+    # This function takes the parsed arguments, and whether the output is JSON. It returns further arguments to set. For
+    # example, ``listen`` turns on ``--lossless`` if a script seems to read its output.
     implied: Callable[[Mapping[str, Any], bool], Mapping[str, Any]] | None = None
 
     def all_arguments(self) -> Iterator[Argument]:
@@ -530,6 +533,7 @@ _DURATION = "".join(rf"(?:(?P<{name}>[\d.]+) ?(?:{spellings}) ?)?" for name, spe
 def duration(text: str) -> timedelta:
     """Parse a duration with units, such as ``90m``, ``1h30m`` or ``2 days``. Raises ``ValueError``."""
     found = re.fullmatch(_DURATION, text.strip())
+    # Every unit is optional, so the pattern also matches "". ``lastgroup`` is None in that case.
     if found is None or found.lastgroup is None:
         raise ValueError(text)
     try:

@@ -2,9 +2,12 @@
 
 An *agent* is an addressable actor, which the registry lists as an ``AgentNode``. It lives on a *node*, a process that
 is listed as a ``NodeInfo``. Agents exchange ``AgentMessage`` objects, which they address by id or by ``Capability``.
-The helpers at the end validate, parse and format these values.
+The functions between and after the classes derive, validate, parse and format these values.
 
 Wall-clock times are in milliseconds since the epoch.
+
+A node is named MACHINE, or MACHINE/NAME if it is a further process on that machine. The numbers of the integer enums
+are "on the wire": they are sent to other nodes, and must never change.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ STORE_NODE = "store"
 DESCRIPTION_HASH_KEY = "function"
 # This metadata key marks an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
 ACTOR_KEY = "function.actor"
-# This metadata key marks a replaceable agent that has lost its link.
+# This metadata key marks the agent of a gateway client that has lost its connection. Callers then prefer other agents.
 UNREACHABLE_KEY = "zmesh.unreachable"
 # The built-in agent of ``zmesh-node`` has this capability.
 ECHO = "echo"
@@ -101,6 +104,7 @@ class MessageType(enum.IntEnum):
     """A label for programs that exchange state. It changes no shared state: ``sync_state`` does that."""
     COMMAND = 1
     """The default type of one-way messages. What a handler returns for them is ignored."""
+    # If a handler returns a value for a one-way QUERY, nobody can receive it, so zmesh drops it and logs that.
     QUERY = 2
     """Set by ``request`` and ``stream``. In a one-way message, it gets no answer, and a dropped answer is logged."""
     RESPONSE = 3
@@ -530,6 +534,7 @@ class DistributedState(msgspec.Struct, kw_only=True):
     """The agent that wrote the value, or 0 for none."""
     version: int = 0
     """A number that zmesh increases with each write."""
+    # ``NODE~SUFFIX`` is the id of a replica: its node's name, and the id of its state file or its incarnation.
     vector_clock: dict[str, int] = msgspec.field(default_factory=dict)
     """The earlier writes that this value follows. zmesh sets the entries ``NODE~SUFFIX``, and keeps any others."""
     data: bytes = b""

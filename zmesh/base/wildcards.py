@@ -17,7 +17,7 @@ from msgspec import Struct, field
 ONE: Final = "*"
 REST: Final = ">"
 
-Named = TypeVar("Named", bound=Hashable)
+ValueT = TypeVar("ValueT", bound=Hashable)
 
 
 def is_pattern(name: str) -> bool:
@@ -81,23 +81,23 @@ def matches(pattern: str, name: str) -> bool:
     return wanted == tokens
 
 
-class _TrieNode(Struct, Generic[Named]):
+class _TrieNode(Struct, Generic[ValueT]):
     """The place in the trie that a sequence of tokens leads to.
 
     ``ends`` has the values of the patterns that end here, and ``rests`` those of the patterns that continue with ``>``.
     ``branches`` has the next trie node for each token. The first two are dicts that serve as ordered sets.
     """
 
-    ends: dict[Named, None] = field(default_factory=dict)
-    rests: dict[Named, None] = field(default_factory=dict)
-    branches: dict[str, _TrieNode[Named]] = field(default_factory=dict)
+    ends: dict[ValueT, None] = field(default_factory=dict)
+    rests: dict[ValueT, None] = field(default_factory=dict)
+    branches: dict[str, _TrieNode[ValueT]] = field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:
         return not (self.ends or self.rests or self.branches)
 
 
-class WildcardIndex(Generic[Named]):
+class WildcardIndex(Generic[ValueT]):
     """Finds the values whose patterns match a name, in time that depends only on the tokens of the name.
 
     The index is a trie of tokens. A name of n tokens visits at most 2^n trie nodes (each token and ``*``), and never
@@ -108,13 +108,13 @@ class WildcardIndex(Generic[Named]):
     __slots__ = ("_root", "patterns")
 
     def __init__(self) -> None:
-        self._root: _TrieNode[Named] = _TrieNode()
-        self.patterns: dict[str, dict[Named, None]] = {}
+        self._root: _TrieNode[ValueT] = _TrieNode()
+        self.patterns: dict[str, dict[ValueT, None]] = {}
 
     def __bool__(self) -> bool:
         return bool(self.patterns)
 
-    def add(self, pattern: str, value: Named) -> None:
+    def add(self, pattern: str, value: ValueT) -> None:
         """Register ``value`` for every name that ``pattern`` matches."""
         self.patterns.setdefault(pattern, {})[value] = None
         if not is_pattern(pattern):
@@ -131,7 +131,7 @@ class WildcardIndex(Generic[Named]):
         else:
             branch.ends[value] = None
 
-    def discard(self, pattern: str, value: Named) -> bool:
+    def discard(self, pattern: str, value: ValueT) -> bool:
         """Remove a value of a pattern, if it is there. Returns whether the pattern has no values left."""
         values = self.patterns.get(pattern)
         if values is None or value not in values:
@@ -143,9 +143,9 @@ class WildcardIndex(Generic[Named]):
             self._remove(self._root, pattern.split("."), value)
         return not values
 
-    def match(self, name: str) -> list[Named]:
+    def match(self, name: str) -> list[ValueT]:
         """All values whose patterns match ``name``, without duplicates."""
-        found: dict[Named, None] = {}
+        found: dict[ValueT, None] = {}
         branches = [self._root]
         for token in name.split("."):
             following = []
@@ -158,7 +158,7 @@ class WildcardIndex(Generic[Named]):
             found |= branch.ends
         return list(found)
 
-    def _remove(self, branch: _TrieNode[Named], tokens: list[str], value: Named) -> None:
+    def _remove(self, branch: _TrieNode[ValueT], tokens: list[str], value: ValueT) -> None:
         if not tokens:
             branch.ends.pop(value, None)
         elif tokens == [REST]:

@@ -2,6 +2,9 @@
 
 A *plain* function is one that is not async. An *invocation* is the state behind the ``zmesh.Context`` of one call. The
 ``Context`` that this module imports is unrelated: it holds a call's context variables.
+
+``raise_as_failure`` raises a ``RuntimeError`` in place of an exception such as ``SystemExit``, which would stop the
+node. For an ordinary exception it returns, so a bare ``raise`` follows it.
 """
 
 from __future__ import annotations
@@ -154,7 +157,8 @@ class FunctionServer:
         self._is_direct = not (options.concurrency or signature.takes_context or middleware)
         self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
-        # ``resumable`` sets an attribute, which a bound method does not accept. An empty ``partial`` does.
+        # If the user has marked a generator as ``resumable`` (its stream can continue on another worker), mark the
+        # handler too. The mark is an attribute, which a bound method does not accept. An empty ``partial`` does.
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
     # -- handling a call -----------------------------------------------------------------------------------------------
@@ -178,7 +182,7 @@ class FunctionServer:
             raise
 
         # Under an access policy, the function's own calls must come from its agent, which ``SERVING`` identifies.
-        serving = None if self._access.policy is None else SERVING.set(self)
+        serving_token = None if self._access.policy is None else SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
             # The mailbox sends the items as a stream, or joins them into one reply. Lines of JSON can simply be joined,
@@ -203,9 +207,9 @@ class FunctionServer:
             self.history.record_error(began)
             raise
         self.history.record(began, message._deadline)
-        if serving is not None:
+        if serving_token is not None:
             # The mailbox reuses this task for the next call only if its context variables are unchanged.
-            SERVING.reset(serving)
+            SERVING.reset(serving_token)
         return reply
 
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
@@ -351,7 +355,7 @@ class FunctionServer:
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         """Run a call that needs a concurrency slot, a context or middleware."""
         call, invocation = self._bound(message, arguments)
-        slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
+        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
         try:
             if self._middleware is not None:
                 in_thread = partial(self._call_in_thread, slot) if self._is_plain else None
@@ -366,7 +370,7 @@ class FunctionServer:
                 slot.leave()
 
     def _call_in_thread(self, slot: _CallSlot | None, call: Callable[[], Any]) -> Awaitable[Any]:
-        return self.threads.call(call, None if slot is None else slot.shared())
+        return self.threads.call(call, None if slot is None else slot.share_with_thread())
 
     # -- streams -------------------------------------------------------------------------------------------------------
 
@@ -378,7 +382,7 @@ class FunctionServer:
         # A stream that resumes on this worker skips the items that its caller already has.
         skipped = message.offset
         began = self._clock()
-        slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
+        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
         try:
             async with aclosing(self._open_stream(message, call, slot)) as items:
                 try:
@@ -417,7 +421,7 @@ class FunctionServer:
 
         All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
         """
-        thread = PinnedThread(self.threads, None if slot is None else slot.shared())
+        thread = PinnedThread(self.threads, None if slot is None else slot.share_with_thread())
         items: Any = None
         try:
             items = outcome_of(*await thread.run(call)) if self._is_plain else call()
@@ -475,7 +479,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     # This becomes None when ``on_done`` is called or scheduled, so that no reference cycle remains.
     work: RunningHandler | None
     outcome: tuple[Any, BaseException | None] = (None, None)
-    ended: Callable[[], None] | None = None
+    ended: Callable[[], None] | None = None  # ``WorkItem`` requires this optional callback, which frees a slot.
     has_ended: bool = False
     is_cancelled: bool = False
 
@@ -483,6 +487,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         if self.is_cancelled:
             return
         context = self.context.copy()
+        # ``SERVED`` tells code in this thread which node serves it, and whether its call was cancelled.
         context.run(SERVED.set, (network, self))
         try:
             self.outcome = context.run(self.function, **self.arguments), None
@@ -553,11 +558,11 @@ class _CallSlot:
         self._holders = 1
 
     @classmethod
-    async def taken(cls, slots: Slots, message: ReceivedMessage) -> _CallSlot:
+    async def acquire(cls, slots: Slots, message: ReceivedMessage) -> _CallSlot:
         await slots.enter(message)
         return cls(slots)
 
-    def shared(self) -> Callable[[], None]:
+    def share_with_thread(self) -> Callable[[], None]:
         """Let a thread hold the slot too. Returns the callback that releases the thread's hold."""
         self._holders += 1
         return self.leave

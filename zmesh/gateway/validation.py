@@ -2,6 +2,9 @@
 
 This is the subset of JSON Schema 2020-12 that describes data types. A schema comes from a client and is evaluated on
 the node's event loop, so the work for one value is limited, and regular expressions are not supported.
+
+An invalid value raises ``Mismatch(path, problem)``. The path is "" for the value itself, and each enclosing list or
+object adds its index or field name.
 """
 
 from __future__ import annotations
@@ -22,8 +25,8 @@ from zmesh.serialization.references import subschemas
 # need exponentially many. A value gets ``BASE_STEPS`` plus ``STEPS_PER_BYTE`` for each byte, up to ``MAX_STEPS``.
 BASE_STEPS: Final = 10_000
 STEPS_PER_BYTE: Final = 4
-COMPARISONS_PER_STEP: Final = 32
 MAX_STEPS: Final = 2_000_000
+COMPARISONS_PER_STEP: Final = 32  # This many entries of "enum" or "required" count as one step.
 
 JsonType = Literal["null", "boolean", "integer", "number", "string", "array", "object"]
 
@@ -36,7 +39,7 @@ _TYPES: Final[dict[type, JsonType]] = {
     list: "array",
     dict: "object",
 }
-_COMPARISONS: Final = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+_BOUND_OPERATORS: Final = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 # These keywords restrict values, so ignoring them would let invalid values through.
 _UNSUPPORTED: Final = frozenset(
     {"pattern", "patternProperties", "not", "if", "contains", "multipleOf", "uniqueItems", "dependencies"}
@@ -114,6 +117,7 @@ class SchemaValidator:
         # Long lists of choices or required names cost extra steps.
         self._steps_left -= (len(schema.enum or ()) + len(schema.required)) // COMPARISONS_PER_STEP
         _check_type(schema, value)
+        # The original value must pass each of these checks. Only the last one supplies the converted value.
         checked = self._check_content(schema, value)
         for part in schema.all_of:
             checked = self._check(part, value)
@@ -154,12 +158,12 @@ class SchemaValidator:
             _check_bounds("a number", value, *bounds)
         return int(value) if schema.type == "integer" else value
 
-    def _check_part(self, step: str | int, schema: _Keywords | bool, value: object) -> object:
-        """Check an item or a field. If it fails, add ``step``, its index or name, to the error's path."""
+    def _check_part(self, key: str | int, schema: _Keywords | bool, value: object) -> object:
+        """Check an item or a field. If it fails, add ``key``, its index or name, to the error's path."""
         try:
             return self._check(schema, value)
         except Mismatch as error:
-            raise error.inside(step) from None
+            raise error.inside(key) from None
 
     def _check_union(self, members: list[_Keywords | bool], value: object, *, is_exclusive: bool) -> object:
         matches = []
@@ -200,6 +204,6 @@ def _check_bounds(what: str, number: float, *bounds: float | None) -> None:
 
     ``bounds`` has the minimum and the maximum, and optionally the exclusive minimum and the exclusive maximum.
     """
-    for symbol, bound in zip(_COMPARISONS, bounds, strict=False):
-        if bound is not None and not _COMPARISONS[symbol](number, bound):
+    for symbol, bound in zip(_BOUND_OPERATORS, bounds, strict=False):
+        if bound is not None and not _BOUND_OPERATORS[symbol](number, bound):
             raise Mismatch("", f"expected {what} {symbol} {bound}, got {number}")

@@ -22,7 +22,7 @@ from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
 from zmesh.transport.interfaces import Transports
 
-SDK: Final = "opentelemetry.sdk.trace"
+SDK: Final = "opentelemetry.sdk.trace"  # A program that imports this module probably wants tracing.
 # For this long after the program has imported OpenTelemetry's SDK, the node checks frequently whether a tracer provider
 # has been set. Afterwards, it checks once per idle interval.
 FAST_POLLING_S: Final = 10.0
@@ -52,7 +52,8 @@ class NodeRuntime:
     ) -> None:
         """Without ``access`` everything is allowed.
 
-        Without a ``sealer``, sealed messages cannot be sent or opened. ``least_wait_s`` is the minimum for timeouts.
+        Without a ``sealer``, *sealed* (end-to-end encrypted) messages cannot be sent or opened.
+        ``least_wait_s`` is the minimum for timeouts.
         """
         self.loop = loop
         self.transports = transports
@@ -76,7 +77,7 @@ class NodeRuntime:
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)
-        self._sdk_since = inf
+        self._sdk_first_seen_at = inf
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # These tasks are cancelled when the node leaves.
         self.on_close: list[Callable[[], None]] = []  # These run after the tasks end, and before the links close.
@@ -123,10 +124,11 @@ class NodeRuntime:
         are exempt: they share a process, and an import must not change their timing.
         """
         self.tracing.detect_provider()
-        if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
-            self._sdk_since = min(self._sdk_since, now)
-            if now < self._sdk_since + FAST_POLLING_S:
-                return now
+        has_sdk = SDK in sys.modules
+        if has_sdk and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
+            self._sdk_first_seen_at = min(self._sdk_first_seen_at, now)
+            if now < self._sdk_first_seen_at + FAST_POLLING_S:
+                return now  # The check then runs again at the timers' next tick.
         return self.timers.next_idle_check(now)
 
     async def close(self) -> None:
@@ -153,7 +155,10 @@ class NodeRuntime:
 
 
 def unsealed(runtime: NodeRuntime, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
-    """Open sealed payloads from a node, each of which must have its own signature. Raises ``Refused``."""
+    """Open sealed payloads from a node, each of which must have its own signature. Raises ``Refused``.
+
+    ``purpose`` must be the same string with which the sender has sealed them.
+    """
     if runtime.sealer is None:
         raise Refused("this node has no keys for end-to-end encryption")
     return [runtime.sealer.open_from(sender, payload, purpose) for payload in payloads]

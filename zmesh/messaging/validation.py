@@ -5,7 +5,8 @@ resend the same frame, and be rejected again. So an invalid argument must be cau
 
 A ``check_*`` function only raises. A ``checked_*`` function also returns the valid value.
 
-Attached clients import this module, so it must stay free of asyncio and of the rest of this package.
+Clients that run no node of their own (``zmesh.connect``) import this module, so it must stay free of asyncio and of the
+rest of this package.
 """
 
 from __future__ import annotations
@@ -92,14 +93,14 @@ def check_mailbox(limit: object, overflow: object) -> None:
         raise ConfigurationError(f"overflow={overflow!r:.100} must be a zmesh.Overflow")
 
 
-def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
+def checked_concurrency(concurrency: object, default: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
     """Return how many handlers of an agent may run at a time. Raises ``ConfigurationError``.
 
-    ``usual`` is the default concurrency, and ``limit`` is the size of the agent's mailbox.
+    ``default`` applies if ``concurrency`` is None, and ``limit`` is the size of the agent's mailbox.
     """
     if concurrency is None:
         # An agent that drops messages does not want more of them in flight than in its mailbox.
-        return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual
+        return min(default, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else default
     if type(concurrency) is not int or concurrency < 1:
         raise ConfigurationError(f"concurrency={concurrency!r:.100} must be an integer of at least 1")
     if not has_handler:
@@ -110,7 +111,10 @@ def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: O
 
 
 def check_hedge(idempotent: object, hedge_after_s: object) -> None:
-    """Check that a hedged request is idempotent, and has a valid delay. Raises ``UsageError``."""
+    """Check that a hedged request is idempotent, and has a valid delay. Raises ``UsageError``.
+
+    A *hedged* request is sent a second time if it has no answer after ``hedge_after_s``.
+    """
     if type(idempotent) is not bool:
         raise UsageError(f"idempotent={idempotent!r:.100} must be True or False")
     if hedge_after_s is None:
@@ -176,7 +180,10 @@ def check_progress(on_progress: object) -> None:
 
 
 def checked_label(message: AgentMessage) -> tuple[str, int]:
-    """Check the fields that only a ready-made message has, and return its id and timestamp. Raises ``UsageError``."""
+    """Check the sender, id and timestamp of an ``AgentMessage`` that the user has built. Raises ``UsageError``.
+
+    Returns the message's *label*: its id and timestamp.
+    """
     from_agent = message.from_agent
     message_id = message.message_id
     timestamp = message.timestamp
@@ -202,7 +209,7 @@ def checked_letters(letters: object) -> list[int]:
 
 
 def checked_payload(payload: object, max_bytes: int, limit: str = "max_message_bytes") -> bytes:
-    """The payload as bytes. Raises ``UsageError``, ``MessageTooLarge``."""
+    """The payload as bytes. ``limit`` names ``max_bytes`` in errors. Raises ``UsageError``, ``MessageTooLarge``."""
     if type(payload) is not bytes:
         if not isinstance(payload, bytes | bytearray | memoryview):
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first")
@@ -240,7 +247,7 @@ def checked_group(group: str) -> str:
 
 
 def checked_group_name(group: str) -> str:
-    """The name of one group, which is no pattern. Raises ``UsageError``."""
+    """Like ``checked_group``, but for publishing, so a pattern is refused. Raises ``UsageError``."""
     if is_pattern(checked_group(group)):
         raise UsageError(f"cannot publish to the wildcard {group!r}: wildcards are only for subscribing")
     return group

@@ -16,8 +16,9 @@ from zmesh.messaging.outbox import ReceivedMessage
 class MethodServer(FunctionServer):
     """A ``FunctionServer`` for a method. Each call supplies its own ``self``, in ``ActorCall.instance``."""
 
-    def __init__(self, method: Any, *arguments: Any) -> None:
-        super().__init__(method, *arguments)
+    def __init__(self, method: Any, *server_arguments: Any) -> None:
+        super().__init__(method, *server_arguments)
+        # ``method`` is bound to the actor's class, which hides ``self`` from its signature. Calls need it unbound.
         self._method = method.__func__
         # Disable the base class's shortcut, so that each call goes through ``_bound``.
         self._is_direct = False
@@ -29,6 +30,7 @@ class MethodServer(FunctionServer):
         try:
             reply = await self._handle(message)
             if type(reply) is not bytes:
+                # The method is a generator, so ``reply`` yields its encoded items.
                 return await self.send_or_join(message, reply)
         finally:
             del self._calls[id(message)]

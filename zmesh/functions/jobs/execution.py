@@ -12,6 +12,9 @@ of these ways:
 
 The attempt's *claim* is its right to write to the job, and is *settled* by the transaction that ends the attempt. Its
 *journal* writes the history, and its *slot* is its share of the function's concurrency limit.
+
+A job is *suspended* while it only waits and needs no slot, and *blocked* if this worker's code cannot replay its
+history. An *obstacle* is the text in a job's status that tells the user why the job is waiting.
 """
 
 from __future__ import annotations
@@ -141,6 +144,8 @@ class Execution(JobInvocation):
         self.answer_wakeup = attempt.answer_wakeup
         self.set_obstacle = attempt.set_obstacle
         self.claim = attempt.claim
+        # ``hold`` and ``release`` count the parts of the job that can run, and the slot is freed at zero. ``acquire``
+        # waits until the job has a slot again. ``drain`` forbids new work, and waits until the slot is freed.
         self.slot = attempt.slot
         self._attempt = attempt
         self._context = context
@@ -148,7 +153,7 @@ class Execution(JobInvocation):
         self._runtime = context.store.runtime
         self._lifecycle = attempt.lifecycle
         self._journal = attempt.journal
-        self._output = attempt.output
+        self._output = attempt.output  # This stores the values that the job emits.
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
@@ -196,13 +201,15 @@ class Execution(JobInvocation):
 
     def add_data_key(self, key: str) -> None:
         """Register a store key that the journal did not write, so that the key is cleaned up with the job's data."""
+        # ``keys`` maps each of the job's store keys to the step that is stored there, or to None for other data.
         self._journal.keys.setdefault(key)
 
     def without_handled_children(self, data: Sequence[KeyValue]) -> list[KeyValue]:
         """Return this job's history without the links to the child jobs that it no longer needs."""
-        settled = settled_children(self._journal.decode_entries(data))
+        handled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
-        return [stored for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] not in settled]
+        # A link's key ends with the child's "FUNCTION/ID". The history has only ``MAX_LABEL_CHARS`` of that name.
+        return [stored for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] not in handled]
 
     # -- from start to end ---------------------------------------------------------------------------------------------
 
@@ -217,7 +224,8 @@ class Execution(JobInvocation):
         outcome: StoredResult | BaseException | None = None
         try:
             self._lifecycle.start()
-            # The label names the job in the stack, so that a supervisor can identify it if the process hangs.
+            # ``labelled`` returns a copy of a wrapper function that is named after this job. The job then appears in
+            # stack dumps, so that a supervisor can identify it if the process hangs.
             deadline = began + (limit_s or inf)
             set_label(self.record.uid, self._context.server.retry_policy, deadline, self.function)
             try:
@@ -252,16 +260,17 @@ class Execution(JobInvocation):
 
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
         """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
-        history = self._runtime.history.series(self.function, "jobs")
+        statistics = self._runtime.history.series(self.function, "jobs")
         if self._abort_task or isinstance(outcome, Exception):
-            history.record_error(began)
+            statistics.record_error(began)
         elif not isinstance(outcome, BaseException):
-            history.record(began)
+            statistics.record(began)
 
     async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
         """Load the job, run its function in the root scope, and return the encoded result."""
         server = self._context.server
         tracing = self._runtime.tracing
+        # ``JobWork`` makes a full store accept the writes that this job causes, so that the job can finish.
         with JobWork(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
@@ -276,6 +285,8 @@ class Execution(JobInvocation):
             RUNNING_JOB.set(self)
             self._log.capture()
             try:
+                # ``root`` becomes the current scope, the hooks track the job's tasks for replay, and ``credentials``
+                # masks secrets in any exception that leaves the block.
                 with root, LoopHooks.of(self._lifecycle.loop), self._attempt.credentials:
                     returned = await server.run_job(self, arguments)
             except Exception:
@@ -284,6 +295,7 @@ class Execution(JobInvocation):
 
             # A reader of the job's output stops when the job is done, so the output must be complete before that.
             if self._output.size_bytes:
+                # Withdraw what unfinished steps have emitted, because they will never have a result.
                 self._output.supersede_running_steps()
                 await self._journal.flush_shielded()
             # Only tests with ``restart_after_every_step`` set ``restart``. There, an unreplayed step fails the job.
@@ -389,6 +401,7 @@ class Execution(JobInvocation):
         if self.claim.is_cancelled:
             await self._end_cleanup(outcome)
         elif lifecycle.state is AttemptState.BLOCKED and self._attempt.restart is not None:
+            # In a test with ``restart_after_every_step``, fail instead of waiting for other code.
             await self._store_failure(NotReplayable(lifecycle.blocked_reason))
         elif lifecycle.state is AttemptState.BLOCKED:
             await self._decline(lifecycle.blocked_reason, is_blocked=True)
@@ -456,6 +469,7 @@ class Execution(JobInvocation):
             return
 
         # Delete the remaining data, and the chunks of any large values.
+        # The transaction's last result belongs to the ``Range`` above.
         answers = [answer.key for answer in page_at(done, -1).items]
         await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
         if self._journal.data_bytes > VALUE_BYTES:
@@ -484,6 +498,7 @@ class Execution(JobInvocation):
                 "code has not changed, it is not deterministic: compute times and random values in a step"
             )
             if self._attempt.restart is not None:
+                # The job runs in a test with ``restart_after_every_step``.
                 raise NotReplayable(reason)
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self.function, reason=reason)
 
@@ -733,11 +748,13 @@ class Execution(JobInvocation):
         return super().call_in_thread(threads, partial(labelled(run_call), call))
 
     def report(self, fraction: float | None, text: str) -> None:
+        """Show the job's progress in its status."""
         self.claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))
         self._lifecycle.note_progress()
         self._journal.flush_soon(0.0)
 
     def emit(self, json: bytes) -> None:
+        """Append a value to the job's output."""
         self._output.emit(json)
 
     def _scope(self) -> Scope:
@@ -749,6 +766,7 @@ class Execution(JobInvocation):
         return self._root
 
     def key(self, name: str) -> str:
+        """Return the next idempotency key for ``name``. A replay gets the same key."""
         return self._scope().take_key(name)
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
@@ -777,6 +795,7 @@ class Execution(JobInvocation):
             # defaults, it falls back on the *spelling*, which has only the arguments that were passed.
             spelling = f"spawn {function} ".encode() + payload
             identity = b"spawn " + call.identity
+            # The checksums let a blocked job say which argument differs from its history.
             spawn = Call(identity, spelling=spelling, checksums=call.checksums(scope.objects.is_in_use))
             # The child's id is derived from the call, so that every attempt finds the same child.
             id_seed = child_identity(function, payload)
@@ -794,7 +813,10 @@ class Execution(JobInvocation):
         return child
 
     async def wait_for_job(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> bytes:
-        """Wait for another job's result, and record the outcome in this job's history for replay."""
+        """Wait for another job's result, and record the outcome in this job's history for replay.
+
+        ``path`` names that job as "FUNCTION/ID". ``fetch`` gets the result, in the encoding that ``form`` names.
+        """
         result: bytes = await self._scope().start(ChildOperation(path, form, fetch, timeout_s))
         return result
 

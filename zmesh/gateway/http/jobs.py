@@ -170,6 +170,7 @@ async def jobs(request: Request, params: JobsParams) -> Response:
 @operation("POST", "/v1/bulk-jobs/retry", BulkParams, BulkResult)
 async def retry_jobs(request: Request, params: BulkParams) -> Response:
     """Retry all failed jobs that match, or those in another state. At least one filter is required."""
+    # Without the filter ``state``, only failed jobs are retried.
     return await _change_all(request, "retry", params)
 
 
@@ -181,7 +182,8 @@ async def cancel_jobs(request: Request, params: BulkParams) -> Response:
 
 async def _change_all(request: Request, action: BulkAction, params: BulkParams) -> Response:
     if params.function is not None:
-        caller_of(request).check("ask", params.function)  # Refuse before reading the body.
+        # Check the right to call ("ask") the function before reading the body.
+        caller_of(request).check("ask", params.function)
     # Refuse a body. If it contained filters, ignoring them would change too many jobs.
     if (await read_body(request)).strip() not in (b"", b"{}"):
         raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
@@ -210,10 +212,11 @@ async def job_counts(request: Request, _: NoParams) -> Response:
 async def spawn(request: Request, params: SpawnParams) -> Response:
     """Start a job of a durable function, with its arguments as one JSON object."""
     function = request.path_params["function"]
-    caller_of(request).check("ask", function)  # Refuse before reading the body.
+    # Check the right to call ("ask") the function before reading the body.
+    caller_of(request).check("ask", function)
     job = await _jobs(request).spawn(
         function,
-        for_message(await read_body(request)),
+        for_message(await read_body(request)),  # This keeps the client from naming Python classes in the arguments.
         job_id=params.id,
         priority=MessagePriority[params.priority.upper()],
         delay_s=params.delay_s,
@@ -258,6 +261,7 @@ async def job_output(request: Request, params: OutputParams) -> Response:
     async def events() -> Events:
         async with contextlib.aclosing(handle.stream(int(last_id or params.after))) as items:
             async for item in items:
+                # A "superseded" event withdraws earlier output, such as that of a step which then failed.
                 yield "superseded" if item.supersedes else "output", item
 
     return await event_stream(request, events(), _encode_with_ids)

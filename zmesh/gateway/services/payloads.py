@@ -48,7 +48,10 @@ def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> 
 
 
 def for_message(payload: bytes) -> bytes:
-    """Return the payload of a one-way message or a job. Without a reply, only named classes need restricting."""
+    """Return the payload of a one-way message or a job, restricted if it names classes.
+
+    A request is restricted even without class names, because the header also limits its reply. Here there is no reply.
+    """
     return _restricted(payload) if wire.CLASS_MARK in payload else payload
 
 
@@ -81,8 +84,9 @@ def _restricted(payload: bytes) -> bytes:
         # Restrict the payload anyway, because the worker may have a higher recursion limit, and decode it.
         pass
 
-    # Each of the two conversions changes only its own kind of value, so at most one of them has an effect. Arguments
-    # are a map, but the value of a topic can also be an array.
+    # A function's arguments are a map, which ``as_declared_only`` restricts. An array can be the value of a topic,
+    # which has no reply and no ``DESCRIBE`` prefix, so it needs restricting only if it names classes. Each of the two
+    # functions leaves the other kind of value unchanged.
     describe_prefix = payload[: len(payload) - len(arguments)]
     names_classes = wire.CLASS_MARK in arguments
     if names_classes and not describe_prefix:

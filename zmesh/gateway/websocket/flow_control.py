@@ -3,6 +3,7 @@
 A ``ResumeBuffer`` stores the ops for a client until it has acknowledged them, across several connections.
 ``EventBacklog`` has the published messages that wait for room in it.
 ``StreamWindow`` and ``ClientWork`` delay the items of streams until their readers have used the earlier ones.
+``PublishedOpCache`` encodes a published message once for all clients.
 
 An *op* is one message of the WebSocket protocol, and a *line* is an encoded op (``messages.py``).
 """
@@ -135,7 +136,7 @@ class ResumeBuffer:
     # -- ops -----------------------------------------------------------------------------------------------------------
 
     def put(self, line: Line) -> None:
-        """Store an op. The caller must ``flush``."""
+        """Store an op. Unlike ``add``, this schedules no sending, so the caller must ``flush``."""
         self.size += len(line)
         self._waiting.append(line)
 
@@ -169,7 +170,7 @@ class ResumeBuffer:
     def acknowledge(self, count: int) -> None:
         """Remove the ops that the client has, counted from the start of the session.
 
-        Raises ``UsageError`` if impossible.
+        Raises ``UsageError`` if the count has decreased, or exceeds what was sent.
         """
         new = count - self._acknowledged
         if not 0 <= new <= len(self._sent):
@@ -239,10 +240,12 @@ class EventBacklog:
 
     def __init__(self, buffer: ResumeBuffer, pool: BurstPool, encode: Callable[[AgentMessage], Line]) -> None:
         self._buffer = buffer
+        # All clients' backlogs share the memory of ``pool``. The quota tracks what this one has borrowed.
         self._quota = BurstQuota(pool)
         self._encode = encode
         # A gap has the number of missed messages for each group.
         self.entries: deque[AgentMessage | Counter[str | None]] = deque()
+        # This counts the entries of priority HIGH or above. A new urgent message may skip the backlog only at 0.
         self.urgent_count = 0
         self._is_closed = False
 
@@ -325,7 +328,7 @@ class StreamWindow:
         self._size += size
 
     def taken(self, count: int) -> None:
-        """Record how many items the reader has used since the start. Raises ``UsageError`` if impossible."""
+        """Record how many items the reader has used since the start. Raises ``UsageError`` for a wrong count."""
         new = count - self._taken
         if not 0 <= new <= len(self._sizes):
             raise UsageError(
@@ -396,7 +399,7 @@ class PublishedOpCache:
         self._size = 0
 
     def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False, with_details: bool = False) -> Line:
-        """The encoded form of a published message."""
+        """The encoded form of a published message. ``is_newest`` marks one for a subscription with ``newest``."""
         key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest, with_details
         line = self._lines.get(key)
         if line is None:

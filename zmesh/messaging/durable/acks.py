@@ -82,15 +82,18 @@ class DurableBatchAcks:
         self.senders = {key: node for key, node in self.senders.items() if key in kept or self._locator.is_known(node)}
 
     def add_stored(self, effect: AckStored) -> None:
+        """Report that all messages of the sequence up to ``effect.last`` are stored here."""
         key = effect.sequence
         self._ack_for(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def add_gap(self, effect: Gap) -> None:
+        """Report that messages are missing after ``effect.last``, so that the sender resends them."""
         key = effect.sequence
         self._ack_for(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def add_ended(self, key: SequenceKey, last: int, *, has_more: bool) -> None:
         """Report that all messages of the sequence up to ``last`` have ended. ``has_more`` means that others wait."""
+        # Only open and schedule the ack here. ``_send_all`` adds the latest number of each sequence to it.
         self._ack_for(key.journal_id, may_wait=has_more and self._may_defer_progress(key))
         self._ended_up_to[key] = last
 
@@ -163,7 +166,10 @@ class DurableBatchAcks:
             self._ack_for(journal_id)
 
     def send_open(self) -> None:
-        """Send all open acks now, unless one of them is for this node itself."""
+        """Send all open acks now, unless one of them is for this node itself.
+
+        Such an ack would be processed within this call, so all acks then wait until their scheduled time.
+        """
         if self._runtime.node_id not in map(self.senders.get, self._open_acks):
             self._send_all()
 
@@ -188,7 +194,7 @@ class DurableBatchAcks:
             self._loopback(ack)
             return
         link = self._link_to(node_id)
-        # An ack passes between nodes, not agents, so the route's other fields are unused.
+        # An ack passes between nodes, not agents, so the receiver, sender, message type, priority and TTL are all 0.
         route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
         if ack.handled and not self._locator.supports_spans(node_id):
             ack = replace(ack, handled=_one_by_one(ack.handled))
@@ -200,14 +206,16 @@ class DurableBatchAcks:
 
     def send_letters(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
         """Send reports about dead letters to another node now."""
-        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)  # ``send`` explains the zeros.
         for start in range(0, len(reports), LETTERS_PER_ACK):
             ack = LetterAck(journal_id, letters=reports[start : start + LETTERS_PER_ACK])
             self._transmit(route, encode_durable(ack))
 
     def send_bookmarks(self, node_id: str, journal_id: bytes, message: BookmarkMessage) -> None:
         """Send a request about bookmarks, or its answer, to another node now."""
-        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)  # ``send`` explains the zeros.
+        # A bookmark says how far an ephemeral node has handled a sequence. Despite its name, ``LetterAck`` carries
+        # these too.
         self._transmit(route, encode_durable(LetterAck(journal_id, bookmarks=message)))
 
     def _transmit(self, route: Route, payload: bytes) -> None:

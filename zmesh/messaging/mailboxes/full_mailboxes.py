@@ -10,9 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from zmesh.errors import NetworkError
-from zmesh.messaging.outbox import (
-    Outbox,
-)
+from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.backpressure import FullMailbox
 from zmesh.messaging.protocol.control import AllowanceUpdate
 from zmesh.messaging.waiters import WaitingSender, wake_all
@@ -22,7 +20,10 @@ MAX_FULL_MAILBOXES: Final = 10_000
 
 
 class FullMailboxes:
-    """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them."""
+    """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them.
+
+    The state is kept per peer, in the ``full_mailboxes`` of the ``Outbox`` that collects the messages to that peer.
+    """
 
     def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
         """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
@@ -36,9 +37,10 @@ class FullMailboxes:
             if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
                 return
             full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
+            # Close the run of messages that share a header, so that those sent under the allowance start a new one.
             outbox.end_record_group()
         if control.priority > full_mailbox.level:
-            for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
+            for waiter in outbox.take_waiting(control.agent, above=full_mailbox.level):
                 # These senders were waiting for the link's credit, and must now wait for the mailbox instead. Otherwise
                 # they would use up the credit that senders to other agents are waiting for.
                 _hold(full_mailbox, waiter)
@@ -68,6 +70,7 @@ class FullMailboxes:
         for full_mailbox in full_mailboxes:
             for waiter in full_mailbox.free():
                 if not waiter.future.done():
+                    # Each sender gets a copy of the error, so that their tracebacks stay separate.
                     waiter.future.set_exception(type(error)(*error.args))
 
 

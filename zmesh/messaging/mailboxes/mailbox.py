@@ -63,8 +63,7 @@ QUERY: Final = MessageType.QUERY
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
 # After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
-# Otherwise, suspended handlers would pile up and slow down garbage collection. A thousand of them double the CPU time
-# per handler.
+# Otherwise they would pile up and slow down garbage collection: a thousand double the CPU time per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
 AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
@@ -107,16 +106,16 @@ class Mailbox:
         self._handler = handler
         self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
-        self._starter = handlers.starter
+        self._starter = handlers.starter  # It runs a coroutine at once, and makes a task only if that suspends.
         self._context = self._starter.new_context(HandlerOwner(self._starter.node, agent_id))
         self._timers = handlers.timers
         self._statistics = statistics
-        self._watched = losses.watched
+        self._awaited = losses.watched  # It has ``callbacks`` while any sender awaits the outcome of a message.
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
-        self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
+        self.position = 0  # ``delivered`` had this value when the batch of the latest handler arrived.
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
 
@@ -219,6 +218,7 @@ class Mailbox:
         return all(waiter.done() for waiter in self.reader.waiters)
 
     def _load(self) -> int:
+        """The load that each answer reports for load balancing: the running handlers plus the backlog."""
         return self._suspended + self.backlog.load if self._batches.length else self._suspended
 
     def is_starting(self, origin: Origin, number: int) -> bool:
@@ -236,10 +236,10 @@ class Mailbox:
         """
         if self.filter_batch is not None:
             self.filter_batch(batch)
-            if not batch.left:
+            if not batch.left:  # ``left`` counts the messages that no handler has taken yet.
                 return 0
         if not self._timers.woken & TimerGroup.MESSAGES:
-            self._timers.wake(TimerGroup.MESSAGES)
+            self._timers.wake(TimerGroup.MESSAGES)  # Resume the periodic checks, which sleep in an idle node.
         batch.position = self.delivered
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
@@ -253,7 +253,7 @@ class Mailbox:
             holding_credit = self._start(batch)
             if self._batches.length:
                 self.backlog.apply_limit(batch)
-            elif self.backlog.held:
+            elif self.backlog.held:  # Some senders are under backpressure: tell them that they may send more.
                 self.backlog.passed(batch, count)
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
@@ -269,10 +269,10 @@ class Mailbox:
         self.position = batch.position
         self._handlers.last_started_agent = self.agent_id
 
-        # Choose the loop that calls the handler.
+        # Choose the loop that calls the handler: ``_run`` for one-way messages, or ``_answer`` for requests.
         handle_batch = self._run
         if batch.reply_to is not None:
-            handle_batch = self._answer_job if batch.is_job_work else self._answer
+            handle_batch = self._answer_for_job if batch.is_job_work else self._answer
         is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         if is_traced:
             handle_batch = partial(self._trace, handle_batch)
@@ -281,13 +281,13 @@ class Mailbox:
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
 
-        # Each pass runs one coroutine, until the batch ends, or a handler suspends or changes its task.
+        # Each pass runs one coroutine, until the batch ends, a handler suspends, or the task cannot be shared.
         while True:
             work = RunningHandler(batch.reply_to)
             # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
             task = self._starter.step(handle_batch(batch, work), self._context)
             if task is None:
-                if work.has_changed_task:
+                if work.has_changed_task:  # A handler has set a context variable, or cancelled the task.
                     continue
                 break
             work.task = task
@@ -301,12 +301,12 @@ class Mailbox:
                 # Restore the unfiltered iterator. The backlog does its own check for expired messages.
                 batch.messages = messages
                 self.backlog.put_back(batch)
-                if self._watched.callbacks:
+                if self._awaited.callbacks:
                     self._report_handled(batch, count)
                 return holding_credit + batch.left
         self._starting_batch = None
         batch.left = 0
-        if self._watched.callbacks:
+        if self._awaited.callbacks:
             self._report_handled(batch, count)
         return holding_credit
 
@@ -367,15 +367,15 @@ class Mailbox:
         """
         handlers = self._handlers
         if work.message._stream_state is None:
-            handlers.unindexed[work] = None  # It is listed under its message only when somebody looks one up.
+            handlers.unindexed[work] = None  # Indexing it by message, which sets ``work.key``, waits for a lookup.
         else:
             handlers.began(work)
         deadline = work.message._deadline
         if deadline is not None and deadline < handlers.earliest_deadline:
             handlers.wake_at(deadline)
         self._suspended += 1
-        buffer_room = 0
-        if batch.is_of_link or self._is_multiplexed:
+        buffer_room = 0  # This becomes the buffer's free bytes before the reservation, or stays 0 without one.
+        if batch.is_of_link or self._is_multiplexed:  # ``is_of_link``: the credit belongs to a peer's link.
             buffer_room = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
         if buffer_room:
             work.is_buffered = True
@@ -398,8 +398,8 @@ class Mailbox:
             del self._handlers.unindexed[work]
         else:
             self._handlers.ended(work, work.key)
-        if self._watched.callbacks:
-            self._watched.ended(work.message)
+        if self._awaited.callbacks:
+            self._awaited.ended(work.message)
         if work.job_work is not None:
             work.job_work.is_active = False
         self._suspended -= 1
@@ -419,7 +419,7 @@ class Mailbox:
             self._is_saturated = self._reaches_limit(batch)
         if self._batches.length and not self._is_start_scheduled:
             self._start_soon()
-        if self.backlog.on_ready is not None:
+        if self.backlog.on_ready is not None:  # This callback waits until the agent can take another message.
             self.backlog.notify_ready()
 
     def _reaches_limit(self, batch: Batch) -> bool:
@@ -438,7 +438,7 @@ class Mailbox:
         origin = batch.origin
         find = self._handlers.find
         numbers = range(batch.end - before, batch.end - batch.left)
-        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
+        self._awaited.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
     # -- the loops that call the handler -------------------------------------------------------------------------------
 
@@ -450,14 +450,14 @@ class Mailbox:
     ) -> None:
         """Handle each message of a batch in its tracing context. ``handle_batch`` is ``_run`` or ``_answer``."""
         scope = self._tracing.shared_scope(batch.trace) if batch.trace else None
-        if scope is not None:
-            if batch.trace is OWN_TRACES:
+        if scope is not None:  # No message needs a span, so all can share one scope.
+            if batch.trace is OWN_TRACES:  # Each message still has a trace of its own to switch to.
                 batch.take_each(partial(self._enter_trace, work))
             with scope:
                 await handle_batch(batch, work)
             return
         for message in batch.messages:
-            batch.take_alone(message)
+            batch.take_alone(message)  # ``handle_batch`` then sees only this message, which gets its own span.
             with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
                 await handle_batch(batch, work)
             if work.task is not None or work.has_changed_task:
@@ -512,7 +512,7 @@ class Mailbox:
         work: InterleavedHandlers,
         mailboxes: Mapping[int, Mailbox],
         handlers: RunningHandlers,
-        admitted: Container[object],
+        admitted: Container[object],  # The policy is known to allow these (node, sender, receiver) triples.
     ) -> None:
         """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
 
@@ -566,10 +566,7 @@ class Mailbox:
                 return
 
     def hold_interleaved(self, work: InterleavedHandlers) -> int:
-        """Track a handler that has suspended in ``run_interleaved``.
-
-        Returns the number of messages (0 or 1) that have not released their credit yet.
-        """
+        """Track a handler that has suspended in ``run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
         self._starting_batch = None
         return self._track_suspended(work.batch, work)
 
@@ -594,10 +591,11 @@ class Mailbox:
             needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
             if is_over_limit or is_surplus_task or needs_memory_check:
                 break
+            # A task that zmesh has cancelled ("given up"), or that a handler has changed, cannot be reused.
             if work.is_given_up or not self._starter.is_reusable(work, self._context):
                 break
 
-            needs_bookkeeping = work.key or self._watched.callbacks or backlog.on_ready
+            needs_bookkeeping = work.key or self._awaited.callbacks or backlog.on_ready
             if is_same_batch and not needs_bookkeeping:
                 # This hot path inlines ``_take_next_message`` for two messages of the same batch.
                 work.message = next(waiting.messages)
@@ -631,7 +629,7 @@ class Mailbox:
         keeps_credit = False
         has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
         # ``_finished`` must run if ``RunningHandlers`` lists the handler under the old message, or its end is awaited.
-        needs_bookkeeping = work.key or self._watched.callbacks or self.backlog.on_ready
+        needs_bookkeeping = work.key or self._awaited.callbacks or self.backlog.on_ready
         if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
             # The new message inherits the slot and the credit of the old one, so its own credit is returned.
             work.message = next(waiting.messages)
@@ -669,8 +667,8 @@ class Mailbox:
     def report_dropped_answer(self) -> None:
         self._outcomes.report_dropped_answer()
 
-    async def _answer_job(self, batch: Batch, work: RunningHandler) -> None:
-        with JobWork():
+    async def _answer_for_job(self, batch: Batch, work: RunningHandler) -> None:
+        with JobWork():  # A job awaits these answers, so even a full Raft store accepts the handler's writes.
             await self._answer(batch, work)
 
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
@@ -686,8 +684,7 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            # Force the call to ``admit`` below. A requester may ask to resume a stream from an offset, and ``admit``
-            # checks that the handler supports offsets.
+            # Force the call to ``admit`` below, which checks that the handler can resume a stream at an offset.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         task, context = self._starter.current
@@ -696,6 +693,7 @@ class Mailbox:
             for request in batch.messages:
                 request._deadline = deadline
                 now = clock()
+                # Usually, no request of the batch was cancelled, lost or sent stream credit while it waited.
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
                 needs_check = not is_usual or now > in_time_until
                 if needs_check and not self._reporter.admit(batch, request, now):
@@ -707,7 +705,7 @@ class Mailbox:
                         result = await result
                     if batch.is_stream or (type(result) is not bytes and result is not None):
                         result = await self._produce_reply(batch, reply_to, message, result, work)
-                    if not batch.is_stream and not work.is_orphan:
+                    if not batch.is_stream and not work.is_orphan:  # An orphan's requester has lost its session.
                         answer(reply_to, message, result)
                 except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
                     self._report_interruption(batch, message, error, work)
@@ -738,8 +736,7 @@ class Mailbox:
     ) -> Any:
         """Produce the reply from a handler's ``result``, which may be an awaitable or a generator.
 
-        If the requester asked for a stream, a generator's items are sent one by one. Otherwise, the items are joined
-        and returned.
+        A generator's items are sent one by one if the requester asked for a stream, or else joined and returned.
         """
         token = DEADLINE.set(batch.deadline)
         try:
@@ -761,14 +758,16 @@ class Mailbox:
         no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
+        # A subscriber is swept only while it is busy or has a backlog, so only a pause excuses it.
         is_unpaused = self._concurrency > 0
-        is_stalled = is_unpaused if self.subscriber else self._suspended and self.backlog
+        is_stalled = is_unpaused if self.subscriber else (self._suspended and self.backlog)
         if self._stalled_since is None or not is_stalled:
             self._stalled_since = now
         return now - self._stalled_since
 
     @property
     def is_subscriber_busy(self) -> bool:
+        """Whether ``sweep`` must check this subscriber for a stall, even with an empty backlog."""
         return self._is_saturated or (self._handler is None and self._stalled_since is not None)
 
     def record_progress(self) -> None:
@@ -833,7 +832,7 @@ class Mailbox:
                 break
         self._starting_batch = None
         self.backlog.put_back(batch)
-        if self._watched.callbacks:
+        if self._awaited.callbacks:
             self._report_handled(batch, count)
         return holding_credit + batch.left
 
@@ -887,7 +886,7 @@ class Mailbox:
             batch.messages = iter(remaining)
             if remaining and remaining[0]._group is not None:
                 messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
-                self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
+                self._awaited.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def make_multiplexed(self) -> None:
         """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
@@ -910,7 +909,8 @@ class Mailbox:
         self.end_prefetch()
         self._concurrency = self._concurrency or self._paused_concurrency
         self._is_saturated = self._suspended >= self._concurrency
-        self.backlog.put_back(Batch(iter(first), len(first), UNMETERED, None, 0, None, end=len(first)))
+        batch = Batch(iter(first), len(first), UNMETERED, reply_to=None, credit_bytes=0, deadline=None, end=len(first))
+        self.backlog.put_back(batch)
         self._start_soon()
         self.backlog.notify_ready()
 
@@ -920,7 +920,7 @@ class Mailbox:
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
         taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
         for message in taken:
-            self._watched.ended(message)
+            self._awaited.ended(message)
         return taken
 
     def close(self) -> None:

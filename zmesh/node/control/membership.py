@@ -10,6 +10,9 @@ such as a revocation.
 
 The attribute ``machine`` of the driver is the protocol's state machine. In a record or a contact, ``machine``
 identifies a computer. An ``Alive`` is a node's signed *statement* that it is running.
+
+A ``Contact`` has a node's addresses, and a ``NodeRecord`` its full description. *Loads* say how busy a node's agents
+are, and travel with heartbeats. In a *burst*, many nodes join at once, and the ``JoinBatcher`` collects their requests.
 """
 
 from __future__ import annotations
@@ -79,10 +82,10 @@ from zmesh.transport.zeromq import has_input, read_turns
 
 # When an expelled name is admitted again, its frames are dropped for this much longer, to drain its old connections.
 DRAIN_S: Final = 0.5
-# The node records at this interval that it is in contact with the mesh.
-CONTACT_INTERVAL_S: Final = 10.0
+# At this interval, the node notes on disk that it is still connected to the mesh.
+SAVE_MEMBERS_INTERVAL_S: Final = 10.0
 # After a network change, the node dials up to this many lost members. One answer is enough.
-LOST_AT_ONCE: Final = 8
+MAX_LOST_TO_REDIAL: Final = 8
 
 
 class MembershipListener(Protocol):
@@ -139,7 +142,9 @@ class MembershipDriver:
         self._verifier = context.verifier
         self._incidents = context.incidents
         self._clock = context.clock
+        # The allow list has the admitted nodes, which may connect to this one.
         self.allowed = context.allowed
+        # This state is shared with the data plane's thread: loads, signs of life, and *expelled* (revoked) names.
         self.plane_state = context.plane_state
 
         self.record = record
@@ -158,14 +163,14 @@ class MembershipDriver:
         self._readmit_at: dict[str, float] = {}
         # At this time, a neighbour last reported the same view as this node's.
         self._confirmed_ms = 0
-        # The next call of ``_record_contact`` is due at this time.
-        self._contact_at = self._clock()
+        # The next call of ``_save_members`` is due at this time.
+        self._save_members_at = self._clock()
         # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
         self._was_small = True
-        # This holds the digest of the view whose members were recorded last.
-        self._recorded_view = 0
+        # This holds the digest of the view whose members were saved last.
+        self._saved_digest = 0
 
-        own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
+        own = Alive(contact_of(record), life=0, version=record.version, record_hash=b"", certificate=record.certificate)
         signer = StatementSigner(context.identity, context.verifier, now_ms)
         self.rulings = MemberRulings(rulings, context.verifier, record.node_id, context.incidents)
         self.machine = Membership(
@@ -182,6 +187,8 @@ class MembershipDriver:
             self._incarnation_of,
         )
         self._outgoing = Outgoing(record.node_id, self._routes, context.incidents, context.clock)
+        # A *notice* tells the rest of the process about a member. It waits for the member's record, and in a small mesh
+        # also for a route. ``settle`` sends the notice if nothing is missing any more.
         self._notices = MemberNotices(
             context.links.route_of,
             context.allowed.fingerprint_of,
@@ -191,6 +198,7 @@ class MembershipDriver:
         )
         self._probes = PortProbes(context.reactor, context.clock, settings.probe_wait_s, self._port_probed)
         self._one_way = OneWayDetector(context, self.heard_ms, listener.why_not_dialled)
+        # The first argument counts unfinished work: open handshakes, and records that have yet to be fetched.
         self._join_batcher = JoinBatcher(
             lambda: listener.open_handshakes() + len(self.machine.records.wants), settings.timeout_scale
         )
@@ -258,7 +266,8 @@ class MembershipDriver:
     def _is_excused(self, node_id: str) -> bool:
         """Whether a member must not be accused of silence, because it cannot dial this node.
 
-        An earlier version cannot connect through this node's relays. The nodes that it can dial monitor it instead.
+        That happens if this node is behind relays (``via``), and the member runs a zmesh that is too old to use them
+        (``RelayPart.UNKNOWN``). The nodes that the member can dial monitor it instead.
         """
         record = self._notices.record_of(node_id) if self.record.via else None
         return record is not None and record.relay_part == RelayPart.UNKNOWN
@@ -355,6 +364,7 @@ class MembershipDriver:
     def _asks_to_join(self, alive: Alive, message: Hello | ViewRequest) -> bool:
         """Whether the message comes from a lone node that wants to become a member."""
         if isinstance(message, Hello):
+            # A hello has the size of its sender's view, or 0 as a request to join.
             return message.size == 0 and self.machine.state.is_new(alive)
         return self.machine.is_alone(alive, message.digest)
 
@@ -419,11 +429,12 @@ class MembershipDriver:
         view = self.machine.view
 
         # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
-        is_new = view.is_small_mesh and view.digest != self._recorded_view
-        if self._contact_at <= now or is_new:
-            self._record_contact(now)
+        is_new = view.is_small_mesh and view.digest != self._saved_digest
+        if self._save_members_at <= now or is_new:
+            self._save_members(now)
 
-        # Retry the missing routes of a small mesh. If the mesh has become wide, send the notices that waited for them.
+        # In a small mesh, notices wait for routes, so retry the missing ones. If the mesh has just become wide, those
+        # notices need no route any more, and one last pass sends them.
         was_small = self._was_small
         self._was_small = view.is_small_mesh
         unrouted = self._notices.without_route() if was_small or view.is_small_mesh else ()
@@ -447,16 +458,16 @@ class MembershipDriver:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
 
-    def _record_contact(self, now: float) -> None:
-        """Store that this machine is in contact with the mesh, and who the members are.
+    def _save_members(self, now: float) -> None:
+        """Store that this machine is connected to the mesh, and who the members are.
 
         The next node to start here can then tell whether the machine was offline, and may have missed revocations.
         """
         view = self.machine.view
         if len(view) > 1:
-            self._contact_at = now + CONTACT_INTERVAL_S
-            self.rulings.note_members(view.members.values() if view.digest != self._recorded_view else ())
-            self._recorded_view = view.digest
+            self._save_members_at = now + SAVE_MEMBERS_INTERVAL_S
+            self.rulings.note_members(view.members.values() if view.digest != self._saved_digest else ())
+            self._saved_digest = view.digest
 
     # -- handshakes, and events of this node ---------------------------------------------------------------------------
 
@@ -542,14 +553,17 @@ class MembershipDriver:
     # -- connections and routes ----------------------------------------------------------------------------------------
 
     def reconnect(self, *, is_hidden: bool) -> None:
-        """Replace all connections after a change of this node's network, and dial lost members at once."""
+        """Replace all connections after a change of this node's network, and dial lost members at once.
+
+        ``is_hidden`` means that this node cannot be dialled, and depends on relays.
+        """
         state = self.machine.state
         for node_id in self._routes.reconnect(is_hidden=is_hidden):
             self._notices.settle(node_id)
             member = state.member(node_id)
             if member is not None and member.contact.machine != self.record.machine:
                 self._routes.find_again(member.contact)
-        for alive in list(state.lost.values())[-LOST_AT_ONCE:]:
+        for alive in list(state.lost.values())[-MAX_LOST_TO_REDIAL:]:
             self._listener.start_handshake(alive.contact)
 
     def superseded(self, above: int) -> bool:
@@ -663,8 +677,8 @@ class MembershipDriver:
 
     def leave(self) -> None:
         """Announce that this node leaves."""
-        # Without this record, the next node to start here would wait as if the machine had been offline.
-        self._record_contact(self._clock())
+        # Unless this is saved, the next node to start here would wait as if the machine had been offline.
+        self._save_members(self._clock())
         self._perform(self.machine.leave(self._clock()))
 
     def close(self) -> None:
@@ -730,6 +744,7 @@ class MembershipDriver:
         alive = change.alive
         self._was_small |= self.machine.view.is_small_mesh
         node_id = alive.node_id
+        # ``ENDS`` has the two events that end a membership: DIED and LEFT.
         if kind not in ENDS:
             self._admit_and_route(kind, alive)
         self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
@@ -815,7 +830,7 @@ class Outgoing:
         self._newcomers[node_id] = self._clock() + (NEWCOMER_S if wait_s is None else wait_s)
 
     def knows_us(self, node_id: str) -> None:
-        """Record that a node has sent us a message, or is gone."""
+        """Stop treating a node as a new member, because it has sent us a message, or is gone."""
         self._newcomers.pop(node_id, None)
 
     def _encode(self, message: MembershipMessage) -> bytes:

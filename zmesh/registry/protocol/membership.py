@@ -11,6 +11,10 @@ Further terms:
 - A view's *digest* is the sum of its statements' hashes (``token``). Nodes compare views by their digests.
 - A *departure* is a node's own ``Left``, or its ``Removal`` after accusations. A removed node that is still running
   returns by incrementing the *life* in its statement. That statement then *outlives* the departure.
+- ``state.gone`` has the known departures by name. One is *proved* if the node itself or enough accusers have signed it.
+- A node's *observers* are those that have it as a neighbour. A neighbour is *monitored* while its silence counts as a
+  sign of failure. Not all are, because only some neighbours exchange heartbeats.
+- Regular heartbeats are numbered from 0. A *poll* is an extra one, with the number -1, that asks for an answer.
 - A node that is still alone asks the nodes that it has met, its *seeds*, to admit it.
 - *Rulings* are the signed decisions of the certificate authority, such as revocations.
 
@@ -147,7 +151,7 @@ class Membership:
         return self._self_state.is_out
 
     def hosts(self) -> list[str]:
-        """Return the nodes that this node has asked to admit it, while it is alone. Safe on any thread."""
+        """Return the names of the seeds, which may admit ("host") this node while it is alone. Safe on any thread."""
         seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
         return [name for name in seeds if name not in self.state.gone]
 
@@ -158,9 +162,9 @@ class Membership:
     def silent_for(self, silence_s: float) -> list[Contact]:
         """Return the monitored neighbours that have been silent for ``silence_s``, so that their paths need a test.
 
-        The silence is measured up to the last input. A test takes six connections. So in a wide view, a neighbour whose
-        path has worked before gets extra time to be removed or to catch up: it is more likely dead or overloaded than
-        unreachable.
+        The silence is measured up to the last input. Testing a network path is expensive: it opens six connections.
+        So in a wide view, a neighbour that has answered before is listed later. It is more likely dead or overloaded
+        than unreachable, and will probably be removed or answer in the meantime.
         """
         before = self.state.now - silence_s
         extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
@@ -177,7 +181,10 @@ class Membership:
         return neighbour.silent_since if neighbour is not None and neighbour.is_monitored else None
 
     def may_be_busy(self, node_id: str) -> bool:
-        """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread."""
+        """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread.
+
+        A served function can hold the GIL, and so stop the heartbeats. The *busy limit* is how long that is tolerated.
+        """
         neighbour = self._detector.get(node_id)
         if neighbour is not None and (neighbour.seems_gone or neighbour.probe is ProbeOutcome.SILENT):
             return False
@@ -203,7 +210,7 @@ class Membership:
         return self.state.refuses(contact)
 
     def ended_in(self, contact: Contact) -> int:
-        """For a node refused as "superseded": the incarnation in which its name ended; 0 if such a node lives."""
+        """The incarnation in which a node of this name left or was removed; 0 for a member or an unknown name."""
         return self.state.ended_in(contact)
 
     def record_of(self, node_id: str) -> bytes | None:
@@ -218,6 +225,7 @@ class Membership:
 
     def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
         """Process a message. ``sender`` is the name that the connection has authenticated."""
+        # The excluded nodes are those whose certificates are revoked.
         if sender in self.state.excluded:
             return ()
         # Nearly all messages are heartbeats that change nothing, so those get a fast path.
@@ -235,6 +243,7 @@ class Membership:
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at = now
+                # ``pause`` announces how many of the sender's next heartbeats will skip this node.
                 neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
                 neighbour.number = message.number + message.pause
                 # Move the detector's deadline, or the node would wake up only to find that nobody is silent.
@@ -315,7 +324,7 @@ class Membership:
         return self._end()
 
     def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
-        """Process a refused handshake: this node's name ended in the incarnation ``above``."""
+        """Process a refused handshake: a node of this name has departed in the incarnation ``above``."""
         self.begin(now)
         if not self.left:
             self._self_state.bumper.refused(above)
@@ -401,6 +410,7 @@ class Membership:
         state = self.state
         left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
         leaders = [name for name in state.leaders() if name != state.own.node_id]
+        # A proposal's *rank* says how many other leaders get the chance to act on it first.
         for rank, leader in enumerate(leaders):
             state.send(leader, Proposal(rank, (left,)))
         # The neighbours must not mistake the silence for a failure. They act only if no leader does.
@@ -528,6 +538,7 @@ class Membership:
         if neighbour is None:
             return False
         if reason is AccusationReason.LOSSY:
+            # The accuser misses many of its heartbeats. The neighbour is *sound* if most of them arrive here.
             return neighbour.is_sound
         # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
         if neighbour.has_answered and self._detector.has_heard_from(node_id):
@@ -549,9 +560,9 @@ class Membership:
                 self._on_hello(sender, Hello(alive, message.digest, size=WANTS_TO_JOIN))
                 return
             self.state.meet(alive.contact)
-        body = self.exchange.answer(message)
-        if body is not None:
-            self.state.send(sender, body)
+        update = self.exchange.answer(message)
+        if update is not None:
+            self.state.send(sender, update)
 
     def is_alone(self, alive: Alive, digest: int) -> bool:
         """Whether the sender's view contains only itself, so that its request must be treated as a request to join.
@@ -567,6 +578,7 @@ class Membership:
         # Only the current view is skipped. An earlier one can return, when the member that joined last leaves.
         if message.digest == state.view.digest:
             return
+        # ``put`` has the members to add or update, and ``drop`` the departures to apply.
         put, refuted = self._merger.select_alive(message)
         drop = self._merger.select_departures(sender, message, put)
         if refuted:
@@ -672,14 +684,17 @@ class Membership:
     def _remove_revoked(self, revoked: list[Departure]) -> None:
         self._install(put=[], drop=revoked, source="")
 
-    def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
+    def _install(
+        self, put: list[Alive], drop: list[Departure], source: str, received_update: ViewUpdate | None = None
+    ) -> None:
         """Switch to the next view, which adds or updates the members ``put`` and removes ``drop``, and spread it.
 
-        ``source`` is the node that sent the view, or "" if this node made it. ``body`` is the update that it sent.
+        ``source`` is the node that sent ``received_update``, or "" if this node made the view.
         """
         state = self.state
         before = self.state.view
-        update = state.install(put, drop, body)
+        update = state.install(put, drop, received_update)
+        # Each part now adapts to ("follows") the new view.
         self.records.follow(put, drop, source)
         self._leader.view_changed()
         for alive in put:
@@ -692,6 +707,8 @@ class Membership:
         own = state.member(state.own.node_id)
         if own is not None:
             self._self_state.seen_in_view(own)
+        # If a large share of the members was removed, there may be a partition, whose other side has removed this node.
+        # ``many_removed`` checks the share, and then plans a new life.
         removed = sum(1 for gone in drop if isinstance(gone, Removal))
         self._self_state.many_removed(removed, len(before))
 
@@ -732,7 +749,7 @@ class ViewMerger:
         self._self_state = self_state
         self._removal_notices = RateLimit(REMOVAL_NOTICE_INTERVAL_S)
 
-    def select_alive(self, body: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
+    def select_alive(self, received_update: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
         """Return the update's new ``Alive`` statements, and the known departures that contradict its outdated ones."""
         state = self.state
         members = state.view.members
@@ -740,27 +757,27 @@ class ViewMerger:
         own_id = state.own.node_id
         put: list[Alive] = []
         refuted: list[Departure] = []
-        for alive in body.alive:
+        for alive in received_update.alive:
             node_id = alive.node_id
             known = members.get(node_id)
             if known is alive or (known is not None and alive.order <= known.order):
                 continue
-            end = gone.get(node_id)
-            if end is not None and not outlives(alive, end):
-                refuted.append(end)
+            departure = gone.get(node_id)
+            if departure is not None and not outlives(alive, departure):
+                refuted.append(departure)
             elif node_id == own_id and alive.order > state.own.order:
                 self.handle_duplicate_name(alive)
             elif state.verifies(alive):
                 put.append(alive)
         return put, refuted
 
-    def select_departures(self, sender: str, body: ViewUpdate, put: list[Alive]) -> list[Departure]:
+    def select_departures(self, sender: str, received_update: ViewUpdate, put: list[Alive]) -> list[Departure]:
         """The new and proved departures. An unproved one is sent to the node that it names, which may refute it."""
         returning = {alive.node_id: alive for alive in put}
         state = self.state
-        is_notice = body.digest == 0  # See ``departure_notice``.
+        is_notice = received_update.digest == 0  # See ``departure_notice``.
         drop: list[Departure] = []
-        for gone in body.gone:
+        for gone in received_update.gone:
             node_id = gone.node_id
             if node_id == state.own.node_id:
                 self._self_state.removed(gone, sender)
@@ -816,6 +833,7 @@ class ViewMerger:
         neighbour = self._detector.get(node_id)
         if neighbour is None or self.state.own_kind is NodeKind.CLIENT:
             return False
+        # No poll is needed if its heartbeats should arrive here, or if this node has its own signs of a failure.
         if neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.is_doubted:
             return False
         self._detector.monitor_until_heard(neighbour)

@@ -51,7 +51,7 @@ STALE_S: Final = 60.0
 
 
 class AskDialBack(Struct, frozen=True):
-    """Send a handshake with a question. The driver must then call ``answered`` or ``unanswered``."""
+    """Send a handshake with either of the two questions. The driver must then call ``answered`` or ``unanswered``."""
 
     contact: Contact
     question: RelayQuestion
@@ -107,9 +107,9 @@ class _Relay(Struct):
     # Each tunnel that comes up gets a new serial number. It is 0 until the relay's first tunnel is up.
     serial: int = 0
     is_up: bool = False
-    is_busy: bool = False
+    is_busy: bool = False  # The relay is forwarding a connection to this node.
     failure: str = ""
-    ask_at: float = 0.0
+    ask_at: float = 0.0  # If the tunnel is down at this time, the relay is asked for its port again.
 
 
 class _FailedDialBack(Struct, frozen=True):
@@ -183,13 +183,16 @@ class RelaySelector:
         return now - failed.at < FAILURE_LIFETIME_S * self._timeout_scale and self._is_served(failed)
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
-        """Use this relay without waiting for a dial-back, which is sure to fail."""
+        """Ask a member to relay, skipping the dial-back because the driver already knows that a relay is needed.
+
+        For example, another node of this machine uses that relay, and this node follows its choice.
+        """
         if not self._relays:
             self._ask(now, relay, RelayQuestion.RELAY)
         return self._take_effects()
 
     def share(self, now: float, relay: Contact, offset: int) -> list[RelayEffect]:
-        """Open a new node's first tunnel at once, to a relay and port that another node of its machine uses.
+        """Open a new node's first tunnel at once, sharing the relay and port of another node of its machine.
 
         The connections are replaced while the tunnel opens, so that they are ready to announce it.
         """
@@ -213,6 +216,7 @@ class RelaySelector:
         elif asked.question is RelayQuestion.RELAY:
             self._handle_offer(now, contact, answer.offset if is_direct else 0)
         elif answer.failure:
+            # The dial-back has failed. ``failure`` is the reason, or "" after a success, or None if it was not tried.
             if not is_direct:
                 # A peer that is reached only through a relay cannot be one, so drop its offer.
                 answer = DialBack(answer.failure, answer.relays)
@@ -221,7 +225,7 @@ class RelaySelector:
             if answer.offers_relay and self._is_useful_reserve(contact):
                 self._ask_to_relay(now, contact)
         elif answer.failure is not None:
-            # The failure is "", so the dial-back has succeeded. None would mean that it was not tried.
+            # The failure is "", so the dial-back has succeeded.
             self._failures.pop(node_id, None)
             if self._relays and len(self._dialled_back) < MAX_DIALLED_BACK:
                 self._dialled_back.add(node_id)
@@ -241,7 +245,7 @@ class RelaySelector:
         return self._take_effects()
 
     def presume(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
-        """Take one of these relays for a peer that has said nothing, and probably cannot dial this node."""
+        """Presume that a silent peer cannot dial this node, as if it had reported that and named these ``relays``."""
         if contact.node_id in self._failures or not relays:
             return []
         return self.reported(now, contact, DialBack("no connection in either direction", relays))

@@ -2,7 +2,8 @@
 
 ``EtcdStore`` implements ``StrongStore``, as the client of the mesh's own Raft group does. A mesh has two kinds of keys
 in etcd. The strong key ``config`` is stored as ``zmesh/MESH-ID/keys/config``. The keys under ``zmesh/MESH-ID/guards/``
-are *guards*, which ensure that a retried transaction takes effect only once.
+are *guards*, which ensure that a retried transaction takes effect only once. A node's *session* is the lease to which
+its guards are attached.
 
 etcd counts as *absent* when requests are failing, and a check with a generous timeout has failed too. Calls then fail
 quickly. ``zmesh/base/http/etcd_client.py`` has the requests and messages.
@@ -81,7 +82,8 @@ logger = logging.getLogger("zmesh.strong")
 
 # A node's guards stay in etcd for this long after its last renewal.
 SESSION_S: Final = 60.0
-IF_SILENT: Final = "; the change may or may not have been made"
+# This ends the error message of a request that etcd has not answered.
+UNANSWERED_SUFFIX: Final = "; the change may or may not have been made"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
 # The service looks at this interval whether requests to etcd are failing.
@@ -91,7 +93,7 @@ CHECK_S: Final = 0.5
 # While this node writes, it measures etcd's size at this interval. That is also the timeout of each measurement.
 MEASURE_S: Final = 1.0
 # etcd's quota is read only at this interval, because that requires 150 KB of metrics.
-QUOTA_S: Final = 60.0
+QUOTA_INTERVAL_S: Final = 60.0
 QUOTA_METRIC: Final = b"etcd_server_quota_backend_bytes"
 SIZE_METRIC: Final = b"etcd_mvcc_db_total_size_in_bytes"
 SIZE_IN_USE_METRIC: Final = b"etcd_mvcc_db_total_size_in_use_in_bytes"
@@ -102,13 +104,13 @@ USABLE_QUOTA: Final = 0.9
 # etcd reuses them.
 MAX_FRAGMENTATION: Final = 1.25
 # A call waits this long for a sign that an absent etcd is back.
-GLANCE_S: Final = 0.25
+QUICK_CHECK_TIMEOUT_S: Final = 0.25
 
 
 class EtcdService:
     """Replaces ``StrongService`` if an etcd holds the strong keys. No node of the mesh stores any then."""
 
-    part: Final = StrongPart.NONE
+    part: Final = StrongPart.NONE  # This node has no role in a Raft group.
 
     def __init__(
         self,
@@ -133,6 +135,7 @@ class EtcdService:
         """Report a node that uses the Raft store, unless it only asks if there is one, as ``zmesh doctor`` does."""
         message = decode_strong(payload)
         if isinstance(message, DescribeGroup):
+            # Answer that this node knows no Raft leader and no voters.
             self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
         else:
             self._refuse(node_id, payload)
@@ -200,7 +203,8 @@ class EtcdStore(StrongStore):
         incidents: IncidentLog | None = None,
     ) -> None:
         super().__init__(clock, incidents)
-        self.gateway = EtcdClient(address, clock, IF_SILENT, least_wait_s)
+        # The HTTP client of etcd's JSON gateway has nothing to do with ``zmesh.gateway``.
+        self.gateway = EtcdClient(address, clock, UNANSWERED_SUFFIX, least_wait_s)
         self._keys = KeySpace(mesh_id)
         self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
@@ -219,8 +223,10 @@ class EtcdStore(StrongStore):
 
     async def measure_usage(self, timeout_s: float) -> None:
         """Update the budget. The last measurement stays if etcd does not report its size, as behind some proxies."""
+        # Measuring takes up to two requests, and must leave time for a write that is waiting for it.
         timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
         if self.gateway.is_failing:
+            # Repeat the last measurement, so that it counts as fresh.
             self.budget.update(self.budget.usage)
             return
         status = await self._read_status(timeout_s)
@@ -248,7 +254,7 @@ class EtcdStore(StrongStore):
             return status
         metrics = await self.gateway.ask_once("/metrics", timeout_s)
         self._quota_bytes = _metric(metrics, QUOTA_METRIC) or self._quota_bytes
-        self._read_quota_at = self.clock() + QUOTA_S
+        self._read_quota_at = self.clock() + QUOTA_INTERVAL_S
         # Some releases of etcd, such as 3.5.28 and 3.6.0 to 3.6.11, show their status only to the user root.
         if status is None and (size := _metric(metrics, SIZE_METRIC)):
             return StatusResponse(size, _metric(metrics, SIZE_IN_USE_METRIC) or size)
@@ -283,13 +289,14 @@ class EtcdStore(StrongStore):
         self._absence = ""
 
     async def _read_nothing(self, timeout_s: float) -> None:
+        """Test whether etcd answers, by reading an arbitrary key."""
         await self.gateway.ask(TRANSACTION, unguarded(Txn((), (Get("~"),)), self._keys), TxnResponse, timeout_s)
 
     async def _fail_for_absence(self) -> None:
         """Raise ``MinorityPartition`` if etcd is known to be absent, and a quick read confirms that."""
         if absence := self.absence:
             try:
-                await self._read_nothing(GLANCE_S)
+                await self._read_nothing(QUICK_CHECK_TIMEOUT_S)
             except MinorityPartition:
                 raise MinorityPartition.with_ending(absence, "; nothing was changed") from None
 
@@ -314,6 +321,7 @@ class EtcdStore(StrongStore):
         deadline = self.clock() + timeout_s
 
         def remaining_s() -> float:
+            # A user's timeout limits the whole call. zmesh's default timeout starts anew for each request.
             return timeout_s if isinstance(timeout_s, DefaultTimeout) else deadline - self.clock()
 
         while True:
@@ -336,6 +344,7 @@ class EtcdStore(StrongStore):
             if await self._lease_exists(session.lease.lease_id, remaining_s()):
                 raise  # The transaction itself names a lease that has ended.
             if error.is_repeated:
+                # The request was resent, and its first copy may have succeeded before the lease ended.
                 raise _unknown_outcome() from None
             return None
         if not response.succeeded:
@@ -409,6 +418,7 @@ class EtcdStore(StrongStore):
     async def _grant(self, ttl_s: float, timeout_s: float) -> HeldLease:
         asked_at = self.clock()
         granted = await self.gateway.grant_lease(ttl_s, timeout_s)
+        # ``GRACE`` is a factor slightly above 1. The holder assumes a shorter TTL, in case the clocks drift apart.
         return HeldLease(granted.ID, granted.TTL / GRACE, asked_at)
 
     async def _lease_exists(self, lease: int, timeout_s: float) -> bool:
@@ -427,7 +437,7 @@ class EtcdStore(StrongStore):
     async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         first, end = self._keys.span(watched)
         is_refused = False
-        reasons = Reasons()
+        reasons = Reasons()  # This maps each endpoint of etcd to its latest error.
         while True:
             endpoint = self.gateway.endpoint
             try:
@@ -451,6 +461,7 @@ class EtcdStore(StrongStore):
                 self.gateway.forget_token()
             except MemberUnavailable as error:
                 reasons[endpoint] = error
+                # Raise if all members have errors that need an operator. Otherwise, switch to the next member.
                 self.gateway.check_usable(reasons)
                 self.gateway.give_up(endpoint)
                 await asyncio.sleep(WATCH_RETRY_S)
@@ -596,6 +607,7 @@ def recovered_result(
 
 
 def _as_answered(operation: Operation, found: int | ReadResult) -> int | ReadResult:
+    """Return an operation's original answer: the keys for a read, or the key's version for a put or a delete."""
     if isinstance(operation, Read) or isinstance(found, int):
         return found
     return found.items[0].version if found.items else 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 
+# On other platforms, this makes mypy skip the rest of the module.
 assert sys.platform == "win32"
 
 import ctypes
@@ -15,7 +16,7 @@ from ctypes.wintypes import HANDLE
 from pathlib import Path
 from typing import Final
 
-# These instances are private. Those of ``ctypes.windll`` share their prototypes with the user's program.
+# zmesh loads its own instances. With ``ctypes.windll``, setting ``restype`` would affect the user's program too.
 kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
 advapi32: Final = ctypes.WinDLL("advapi32", use_last_error=True)
 ws2_32: Final = ctypes.WinDLL("ws2_32", use_last_error=True)

@@ -13,6 +13,10 @@ A job's *history* lets a later attempt *replay* the job: run its function again,
 
 Entries are ordered by their *position*: the number of the last *turn* (a batch of outcomes that the code has received),
 and the time on the scope's clock.
+
+A replay finds an operation's entry by its *name*, a hash of the call. If the job calls a failed step again, that new
+*try* has the same name. Of the kinds of operations, the ``LISTED`` ones (steps, inputs and sleeps) appear in
+``Job.steps``, and the ``REPEATABLE`` ones (sleeps, and waits for other jobs) have no side effects.
 """
 
 from __future__ import annotations
@@ -60,16 +64,16 @@ class JobOperation:
     # ``Job.steps`` shows the title, and error messages show the label.
     title: str
     label: str
-    call: Call
+    call: Call  # This encodes what the job's code has called, such as a function and its arguments.
 
     # ``Scope`` sets the following attributes while it runs the operation.
-    identity: CallIdentity
+    identity: CallIdentity  # This adds the call's name in the history.
     has_started = False
     # This records the iteration order of the sets in the result.
     set_orders = b""
-    # This is None if there are no arguments to watch.
+    # This records how a step mutates its arguments, so that a replay can do the same. It is None if none are mutable.
     changes: StepChanges | None = None
-    preview = ""
+    preview = ""  # ``Job.steps`` shows this text with the operation.
     # The start of the operation, as a position in the history and as a wall-clock time.
     began = START
     began_ms = 0
@@ -81,7 +85,7 @@ class JobOperation:
     is_alone = True
     # This is true while the operation counts toward the job's limit of ``MAX_STEPS``.
     is_counted = False
-    # The operation waits on this future until the ``Driver`` resumes it.
+    # The operation waits on this future until ``driver.py`` delivers the turn with its outcome.
     future: asyncio.Future[None]
 
     # If set, this overrides the end time that ``Job.steps`` shows.
@@ -169,10 +173,11 @@ class Recorder:
         label = encodable(operation.label[:MAX_LABEL_CHARS])
         identity = operation.identity
 
-        # Keep older workers from running a job that they would replay wrongly. Before format 5, they know neither the
-        # order of overlapping operations nor the new keys. Before format 6, they cannot tell which task made a call.
+        # Raising the job's storage format keeps away older workers, which would replay it wrongly. Format 5 is needed
+        # if operations overlap, or if the result is stored under a key at which an older worker would not look.
         if not operation.is_alone or (operation.kind in LISTED and not has_legacy_key(identity)):
             self._attempt.claim.require_format_5()
+        # Format 6 is needed if the call is *shared*: another task of this scope makes an identical one.
         if self.calls.is_shared(identity):
             self._journal.require_format_6()
 
@@ -182,12 +187,13 @@ class Recorder:
             outcome,
             name=identity.name.text,
             tries=identity.name.tries,
-            alias=identity.alias,
+            alias=identity.alias,  # The result is stored under this name, which older workers may know too.
             scope=self.id,
             label=label,
             began=operation.began,
             changes=b"" if operation.changes is None else operation.changes.data,
-            spelling=identity.spelling,
+            spelling=identity.spelling,  # This covers only explicit arguments, in case a default changes.
+            # Identical calls have the same digest. Their number and their calling task (origin) tell them apart.
             digest=identity.name.digest,
             occurrence=identity.name.occurrence if self.calls.has_origins else 0,
             origin=identity.origin,
@@ -196,7 +202,10 @@ class Recorder:
         )
 
     def _marker_entry(self, outcome: EntryOutcome, began: Position) -> Entry:
-        """Create a history entry for an event of the whole job or step, such as a cancellation."""
+        """Create a history entry for an event of the whole job or step, such as a cancellation.
+
+        For a retry or an unblock, ``began`` is the position from which the job may deviate from its history.
+        """
         # A marker gets a turn of its own, after everything that is in the history.
         _, history_end_us = self.history.end
         ended = self.next_turn(), max(history_end_us, self.clock.now()) + 1
@@ -216,6 +225,7 @@ class Recorder:
 
     def note_wakeups(self) -> bool:
         """Queue a history entry for newly expired timers and finished threads. Returns False if there are none."""
+        # The scope's clock collects these events until they are taken here.
         log = self.clock.log
         if log is None:
             return False
@@ -284,6 +294,7 @@ class Recorder:
     def note_abandoned(self, operation: JobOperation, position: Position) -> None:
         """Record that the job's code has stopped waiting for an operation, for example after a timeout."""
         if operation.entry is not None and operation.entry.outcome is EntryOutcome.RESULT:
+            # The result has come too late for this try. Keep it, so that the next try can reuse it.
             self.history.add_late(operation.entry)
         else:
             self.discard(operation)
@@ -313,6 +324,7 @@ class Recorder:
         """Remember the history position at which an operation failed or was abandoned, for use by ``rewind``."""
         release_locals(error)
         if operation.kind is OperationKind.STEP:
+            # Free the step's name for its next try.
             self.calls.give_back(operation.identity)
         self._failures.append((position, outcome))
         positions_by_scope = vars(error).setdefault(SEEN_AT, {})
@@ -332,6 +344,7 @@ class Recorder:
         could not be stored.
         """
         cause_positions = self._positions_of_causes(error)
+        # ``history.progress`` is the position at which the last successful operation with effects began.
         since_last_success = [position for position, _ in self._failures if position > self.history.progress]
         resume_at = min(cause_positions + since_last_success)
 

@@ -32,8 +32,8 @@ class BookmarkExchange:
     A *bookmark* says how far an ephemeral node has handled one sender's messages. Before it stops, the node leaves its
     bookmarks on a few permanent nodes, the *trustees*. A sender that was down then knows what it need not resend.
 
-    A trustee answers from its table. An ephemeral node answers from its inbox, because its agent's id may move to
-    another node while it still runs.
+    A trustee answers from its table. A sender may also need a bookmark before the ephemeral node has stopped, if
+    another node has already taken over the receiving agent. So an ephemeral node answers too, from its inbox.
     """
 
     def __init__(
@@ -67,6 +67,7 @@ class BookmarkExchange:
         # Bookmarks were added in revision 9 of the protocol.
         capable = (record for record in self._registry.records_up() if record.is_revision_9 and not record.client)
         ranked = (record.node_id for record in sorted(capable, key=rank))
+        # ``may_serve`` accepts the permanent nodes that the policy trusts to replicate state.
         return list(filter(self._locator.may_serve, ranked))[:TRUSTEES]
 
     async def store_own(self) -> None:
@@ -132,6 +133,7 @@ class BookmarkExchange:
 
         Bookmarks about other nodes are ignored, because a false bookmark would make a sender delete messages.
         """
+        # The condition holds if this node is permanent, the other is ephemeral, and both support bookmarks.
         if self._locator.keeps_copies(self._runtime.node_id, node_id):
             await self._table.store([bookmark for bookmark in bookmarks if bookmark.node_id == node_id])
 

@@ -39,6 +39,8 @@ class Renumberer:
         self._runtime = runtime
         self._spans = spans
         self._table = spans.table
+        # The shipper sends the outbox's spans. Its state machine, which does no I/O, decides which ones and when, and
+        # returns effects for ``shipper.apply``.
         self._shipper = shipper
         self._machine = shipper.machine
         self._producer_id = producer_id
@@ -78,6 +80,7 @@ class Renumberer:
         self._set_paused(sequence, is_paused=True)
 
     def _set_paused(self, sequence: OutboxKey, *, is_paused: bool) -> None:
+        """Pause or resume a sequence. Either call also queues its unacknowledged spans to be sent again."""
         self._shipper.apply(self._machine.set_paused(self._runtime.clock(), *sequence, is_paused=is_paused))
 
     async def _renumber_all(self) -> None:
@@ -105,6 +108,7 @@ class Renumberer:
                     self._replace(sequence, moved)
                 done(None, error)
 
+            # The journal calls ``committed`` after the transaction, which ends this wait by calling ``done``.
             await wait_for_callback(lambda done: self._table.renumber(rows, partial(committed, done)))
         finally:
             self.is_running = False
@@ -123,6 +127,7 @@ class Renumberer:
             if span.last >= first:
                 stored = msgspec.structs.replace(self._spans.stored[span], first=number + 1, last=number + span.length)
                 stored.producer_id = self._producer_id
+                # Each span records the lowest number of its sequence that is still in the outbox.
                 stored.oldest = self._shipper.oldest(*sequence)
                 shift = stored.first - span.first
                 stored.attempts = {at + shift: count for at, count in stored.attempts.items()}
@@ -135,12 +140,14 @@ class Renumberer:
         """Bring the spans in memory into line with the committed rows."""
         now = self._runtime.clock()
         shipper = self._shipper
+        # The sequence is already paused. Pausing again ensures that no span counts as in flight.
         self._set_paused(sequence, is_paused=True)
         for before, stored in moved.items():
             if before not in self._spans.stored:
                 # The span has expired during the transaction.
                 self._spans.delete_soon(stored)
                 continue
+            # The senders' receipts now track the new numbers, and then stop tracking the old ones.
             shipper.receipts.move(before, sent_span(stored))
             shipper.receipts.forget(before)
             removed = shipper.remove(before)

@@ -12,14 +12,15 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
-# Messages that an earlier version has numbered or stored have this producer id.
+# Messages that an earlier version of zmesh has numbered or stored have this producer id.
 UNKNOWN: Final = 0
 # Numbers from before the oldest remembered producer have this producer id.
 FORGOTTEN: Final = -1
 # This many producers are remembered after the sender has deleted their messages, in case its disk is rolled back.
 SPARE_PRODUCERS: Final = 32
+# These two functions read the fields of an entry of ``ProducerHistory.starts``.
 _PRODUCER_ID: Final = itemgetter(0)
-_AFTER: Final = itemgetter(1)
+_STARTS_AFTER: Final = itemgetter(1)
 
 
 class ProducerHistory:
@@ -51,11 +52,11 @@ class ProducerHistory:
             starts.append((UNKNOWN, 0))
 
         # Drop the entries that begin at or after this point. Their messages could not be stored.
-        del starts[bisect_left(starts, after, key=_AFTER) :]
+        del starts[bisect_left(starts, after, key=_STARTS_AFTER) :]
         if not starts or _PRODUCER_ID(starts[-1]) != producer_id:
             starts.append((producer_id, after))
         # Keep the producer of the message ``oldest``, all later producers, and ``SPARE_PRODUCERS`` earlier ones.
-        index_of_oldest = bisect_left(starts, oldest, key=_AFTER) - 1
+        index_of_oldest = bisect_left(starts, oldest, key=_STARTS_AFTER) - 1
         del starts[: max(0, index_of_oldest - SPARE_PRODUCERS)]
         return True
 
@@ -63,7 +64,7 @@ class ProducerHistory:
         """The producer id of a number that is not beyond the sequence's last one."""
         if not self.starts:
             return UNKNOWN
-        index = bisect_left(self.starts, number, key=_AFTER)
+        index = bisect_left(self.starts, number, key=_STARTS_AFTER)
         if not index:
             return FORGOTTEN
         producer_id, _ = self.starts[index - 1]
@@ -73,13 +74,14 @@ class ProducerHistory:
         """Whether the sequence has messages of another producer under these numbers."""
         if producer_id == UNKNOWN:
             return False
+        # Each producer's numbers are consecutive, so only the two ends of the range are checked.
         other_producers = {self.at(first), self.at(last)} - {producer_id, UNKNOWN}
         return bool(other_producers)
 
     def ranges(self, last: int) -> Iterator[tuple[int, int, int]]:
         """Each producer id with its first and last number, in a sequence that ends at ``last``."""
         starts = self.starts or [(UNKNOWN, 0)]
-        ends = [*map(_AFTER, starts[1:]), last]
+        ends = [*map(_STARTS_AFTER, starts[1:]), last]
         for (producer_id, after), end in zip(starts, ends, strict=True):
             if after < min(end, last):
                 yield producer_id, after + 1, min(end, last)

@@ -38,20 +38,22 @@ class PositionRequests:
         self._is_streaming = count > 1 or now - self._published_at < 2 * SHARED_ACK_S
         self._published_at = now
 
-    def request(self, topic: bytes, machine: TopicPublisher) -> None:
+    def request(self, topic: bytes, publisher_state: TopicPublisher) -> None:
         """Ask the subscribers of a topic for their positions, unless they report those promptly anyway."""
         if not self._is_streaming:
             return
         now = self._runtime.clock()
         if now >= self._ask_again_at:
             self._asked.clear()
+            # Ask again halfway, before the effect of this request runs out.
             self._ask_again_at = now + PROMPT_POSITIONS_S / 2
-        for node_id, subscriber in machine.subscribers.items():
+        for node_id, subscriber in publisher_state.subscribers.items():
             may_delay_acks = node_id in self._links.sharing_acks
             if node_id in self._asked or not may_delay_acks:
                 continue
+            # Skip a node that is only invited and has not subscribed yet, or lags so far that nobody waits for it.
             is_active = not (subscriber.is_invited or subscriber.lagging)
-            if is_active and subscriber.position < machine.next_record:
+            if is_active and subscriber.position < publisher_state.next_record:
                 self._asked[node_id] = None
                 # Send the subscriber's known position. A higher number would make it request frames that are still in
                 # transit.

@@ -8,7 +8,10 @@ An *origin* is a node that broadcasts. A node's *position* for an origin is the 
 expects. Each node *pushes* an origin's frames to its children in the tree, and only *announces* its position to its
 other neighbours. ``Graft`` adds an edge to the tree, and ``Prune`` removes one.
 
-``Plumtree`` is the protocol. ``overlay.py`` chooses the neighbours, on the rings of the membership.
+Each node *holds* recent frames, so that it can send them to a neighbour that has missed them. A small mesh broadcasts
+by PUB/SUB instead of trees, and ``adopt`` carries the positions over from there.
+
+``Plumtree`` is the protocol. ``overlay.py`` chooses the neighbours: the members next to this node on some hash rings.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from zmesh.base.records import Name
 
 # A message has at most one position for each origin that a node may know, and one for the node itself.
 MAX_POSITIONS: Final = 20_001
-MAX_SENT_HOPS: Final = 1000
+MAX_SENT_HOPS: Final = 1000  # A message with more hops is invalid. The receiver caps valid counts at ``MAX_HOPS``.
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 _Position = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
@@ -135,7 +138,7 @@ class Neighbours:
     """The set of this node's neighbours, which also collects the effects of the current input.
 
     A neighbour is *open* unless it is held back because it does not read its messages. Messages to a neighbour that is
-    not open are dropped.
+    not open are dropped. Holding back a neighbour is unrelated to holding frames.
     """
 
     __slots__ = ("_effects", "_is_open")
@@ -443,12 +446,12 @@ class TreeRepair:
         self._neighbours.send(neighbour, Graft(tree.origin, tree.incarnation, tree.expected))
         self.wait_until(tree, tree.retry_at)
 
-    def gap(self, now: float, tree: OriginTree, sender: str) -> None:
+    def fill_gap(self, now: float, tree: OriginTree, sender: str) -> None:
         """Request the frames before one that was pushed too early: the sender has them, or will answer Gone."""
         if tree.asked != sender or now >= tree.retry_at:
             self.graft(now, tree, sender)
 
-    def progress(self, now: float, tree: OriginTree) -> None:
+    def update_timer(self, now: float, tree: OriginTree) -> None:
         """Update the timer after messages were received or given up."""
         if tree.known_end > tree.expected:
             self.wait_until(tree, now + self._settings.graft_wait_s)
@@ -463,7 +466,7 @@ class TreeRepair:
         elif tree.missing_at is None:
             self.wait_until(tree, now + self._settings.graft_wait_s)
 
-    def shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
+    def try_shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
         """Consider a neighbour with the same position. If it is much nearer to the origin, it becomes the parent."""
         parent = tree.parent
         saved_hops = tree.hops - (hops + 1)
@@ -471,7 +474,7 @@ class TreeRepair:
             self.prune(tree, parent)
             self.graft(now, tree, neighbour)
             tree.parent = neighbour
-            self.progress(now, tree)
+            self.update_timer(now, tree)
 
     def orphaned(self, now: float, tree: OriginTree) -> None:
         """Replace a lost parent.
@@ -492,7 +495,7 @@ class TreeRepair:
             self.give_up(now, tree)
             candidates = tree.candidates()
         if not candidates:
-            self.progress(now, tree)
+            self.update_timer(now, tree)
             return
         # Prefer a neighbour that is open, and that was not asked last time.
         open_ones = [name for name in candidates if self._neighbours.is_open(name)]
@@ -718,6 +721,7 @@ class Plumtree:
 
     def set_incarnation(self, incarnation: int) -> None:
         """Give this node a new incarnation. Other nodes see another origin, but the numbers continue."""
+        # Saving the position is only a precaution: neither call below changes it.
         expected = self.own.expected
         self._hold.clear(self.own)
         self.own.restart(incarnation)
@@ -754,7 +758,7 @@ class Plumtree:
             if sender != tree.parent and sender not in tree.pruned:
                 self._repair.prune(tree, sender)
         elif frame.first > tree.expected:
-            self._repair.gap(now, tree, sender)
+            self._repair.fill_gap(now, tree, sender)
         else:
             self.neighbours.add_effect(DeliverBroadcast(frame))
             if sender not in tree.pruned:
@@ -775,7 +779,7 @@ class Plumtree:
             if child != sender and tree.heard.get(child, _NOTHING_REPORTED).position < frame.end:
                 self.neighbours.send(child, gossip)
         self._announcer.schedule(now, tree)
-        self._repair.progress(now, tree)
+        self._repair.update_timer(now, tree)
 
     # -- the tree ------------------------------------------------------------------------------------------------------
 
@@ -791,6 +795,7 @@ class Plumtree:
             return
         if tree.parent == sender:
             tree.parent = None
+        # A Graft does not say how far its sender is from the origin, so assume the worst.
         tree.heard[sender] = _Reported(graft.position, MAX_HOPS)
         if graft.position < tree.oldest_held:
             tree.children.pop(sender, None)
@@ -856,7 +861,7 @@ class Plumtree:
         if entry.position > tree.expected:
             self._repair.announced(now, tree)
         elif entry.position == tree.expected:
-            self._repair.shortcut(now, tree, sender, hops)
+            self._repair.try_shortcut(now, tree, sender, hops)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 

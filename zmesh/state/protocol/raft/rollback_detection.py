@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from zmesh.state.protocol.raft.messages import MAX_MEMBERS, NodeName, Number
 
-# A history has at most this many starts. A start counts only once the member has met another.
+# A history has at most this many starts. A start is added only once the member has met another member.
 MAX_STARTS: Final = 8
 
 
@@ -69,7 +69,7 @@ class RollbackDetector:
             # The previous run may have advanced after it last saved its history, and may have told the others. So take
             # its final position from the log itself.
             self._own = (*earlier, DiskPosition(last.start, term, last_index))
-        self.has_begun = False
+        self.has_begun = False  # ``begin`` sets this when it adds the present start.
 
     def begin(self, start: int) -> None:
         """Add the present start, which is greater than all before. It must be on the disk before others hear of it."""
@@ -87,6 +87,7 @@ class RollbackDetector:
             self.version += 1
 
     def table(self, *, with_own: bool) -> dict[str, History]:
+        """Return all known histories. ``with_own`` is false for a message until the present start is on the disk."""
         table = dict(self._others)
         if with_own and self._own:
             table[self._name] = self._own
