@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 # If the mesh has an access policy, this variable holds the ``FunctionServer`` of the running function. Nested calls are
 # then sent from that function's agent, so that they are authorized with the agent's rights.
 SERVING: Final[ContextVar[Any]] = ContextVar("zmesh_serving", default=None)
+# The attribute ``serving`` holds each thread's ``serving_references``.
 _in_thread = threading.local()
 
 
@@ -64,9 +65,9 @@ class NodeReference:
         """
         self.node = node
         self.network = network
-        # The default caller agent. It is None until the first call.
+        # The default caller agent. It is None until ``caller`` first runs.
         self.agent: Agent | None = None
-        # The first call replaces this clock with that of the node.
+        # ``caller`` then also replaces this clock with that of the node.
         self.clock: Callable[[], float] = time.monotonic
         # The agent of each served function, by the value that ``SERVING`` has while the function runs.
         self.serving_agents: dict[Any, Agent] = {}
@@ -78,6 +79,7 @@ class NodeReference:
         node = self.node()
         server = SERVING.get()
         if self.agent is None:
+            # The agent gets a random id from the range that identifies this node's caller agents.
             ids = caller_ids(node.plane.runtime.node_id)
             # The agent's handler ignores the broadcasts that it receives.
             self.agent = node.agent_manager.register(

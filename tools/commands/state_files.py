@@ -82,16 +82,17 @@ def _files_of(settings: ClientSettings, name: str | None, *, is_strong: bool) ->
 
 def _may_run_replica(node_id: str, owner: str) -> bool:
     """Whether the two nodes share a machine, so that ``node_id`` may have the Raft replica of ``owner`` open."""
+    # A node's name is either MACHINE or MACHINE/PROCESS.
     return node_id.partition("/")[0] == owner.partition("/")[0]
 
 
 @disk_command("encrypt", "turn on encryption at rest for this machine; its nodes must be stopped")
 def encrypt(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
-    done = keystore_of(config).encrypt()
+    result = keystore_of(config).encrypt()
     lines = [
-        f"encrypted {show_count(len(done.files), 'file')} and the audit log; new data will be encrypted too",
-        f"the key is in {done.key_file}: the data cannot be read without it, so keep a copy elsewhere",
-        *(f"this file is not encrypted, so delete it manually: {each}" for each in done.remaining),
+        f"encrypted {show_count(len(result.files), 'file')} and the audit log; new data will be encrypted too",
+        f"the key is in {result.key_file}: the data cannot be read without it, so keep a copy elsewhere",
+        *(f"this file is not encrypted, so delete it manually: {path_left}" for path_left in result.remaining),
     ]
-    return [Report("encrypted", lines, msgspec.to_builtins(done))]
+    return [Report("encrypted", lines, msgspec.to_builtins(result))]

@@ -12,6 +12,9 @@ The monitor looks for the blocking thread in up to three steps:
 1. If the worker's control thread still runs, the GIL is free, so the loop's own thread is blocked.
 2. Otherwise, if exactly one thread uses CPU time, that thread holds the GIL.
 3. Otherwise, every thread in the user's code is a suspect, except those that are seen to wait for the GIL.
+
+The heartbeat file has three timestamps: the tick (``LOOP_OFFSET``), the time until which the worker is spared
+(``SPARED_OFFSET``), and the time at which the control thread last saw the loop blocked (``CONTROL_OFFSET``).
 """
 
 from __future__ import annotations
@@ -116,7 +119,7 @@ class HangMonitor:
         else:
             self._silent_s = 0.0
         self._last_tick = tick
-        # From now on, and until its next tick, the worker counts as not answering.
+        # After several silent intervals, record the tick. ``is_answering`` is then false until the tick changes.
         if self._silent_s >= BLOCKED_CHECKS * self._timers.idle_interval_s:
             self._worker.stalled_tick = tick
         if self._worker.is_stopping:
@@ -195,7 +198,7 @@ class HangMonitor:
 
         Each dump shows all threads, and labels the thread that received the signal "Current thread".
         """
-        # A worker has this file until it exits, and then its monitor is cancelled.
+        # The -1 is only for the type checker: a worker has this file until it exits, which cancels its monitor.
         file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:

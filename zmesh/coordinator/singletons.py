@@ -19,6 +19,9 @@ node may in fact be alive, so these rules ensure that two nodes never work at on
 Start reading at ``Singleton._compete``, which repeats these stages: queue for the lock, wait for the previous holder
 (``_begin_term``), run the work (``_run_term``), and clean up (``_end_term``). To *settle* is to record in the store
 that the work has ended on this node, so that other nodes do not count it as a crash.
+
+A term ``is_held`` while its last renewal is valid, and ``is_lost`` once it has ended for good. While a renewal is late,
+it is neither. ``finished(...)`` completes a cleanup even if the awaiting task is cancelled.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ VALIDITY_FRACTION: Final = 0.3
 QUEUE: Final = "/queue"
 # The holder checks at this interval whether its lease has been renewed.
 LEASE_CHECK_S: Final = 0.1
+# Work that waits for a late renewal checks more often, so that it continues promptly.
+RENEWAL_POLL_S: Final = LEASE_CHECK_S / 5
 # The work is cancelled after this many failed checks in a row. Declaring a node dead takes longer than that.
 MAX_FAILED_CHECKS: Final = 18
 # A node waits this long before it retries an unreachable Raft store.
@@ -171,7 +176,7 @@ class LeasedWork(Awaitable[T]):
             while not self._term.is_held:
                 if self._term.is_lost:
                     return asyncio.CancelledError("the singleton's lease has expired")
-                await asyncio.sleep(LEASE_CHECK_S / 5)
+                await asyncio.sleep(RENEWAL_POLL_S)
         except asyncio.CancelledError as cancelled:
             return cancelled
         return None
@@ -201,12 +206,13 @@ class ContinuousWork:
     def __init__(self, work: Work, store: StrongStore, backoff: CrashBackoff, incidents: IncidentLog) -> None:
         self._work = work
         self._store = store
+        # The backoff's ``is_at_fault`` says that the last call blocked beyond the lease, or ended the process.
         self._backoff = backoff
         self._tasks = Tasks(incidents)
         # The work has ended harmlessly, and ``settle`` has yet to record that in the store.
         self._should_reset_backoff = False
-        # A function that has returned is not called again while its term lasts. If it has blocked the event loop beyond
-        # the lease, that term is about to end, so this flag keeps the next term from repeating the finished work.
+        # A function may block the event loop until its lease has expired, and then return. Its term ends, and the next
+        # one would repeat work that is already finished. This flag prevents that.
         self._skips_next_term = False
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
@@ -346,9 +352,9 @@ class Singleton:
         self._revoking_task = None
         for task in tasks:
             task.cancel()
-        if self._report_blocked in self._store.on_absence:
-            self._store.on_absence.remove(self._report_blocked)
-        self._report_blocked("")
+        if self._set_blocked_reason in self._store.on_absence:
+            self._store.on_absence.remove(self._set_blocked_reason)
+        self._set_blocked_reason("")
         self._end_failure_incident()
         if tasks:
             await finished(asyncio.wait(tasks))
@@ -367,10 +373,10 @@ class Singleton:
                 self._settling_task.cancel()
             self._competing_task = self._tasks.supervise(f"work {self.name}", self._compete)
             # The store's ``absence`` says why it is unavailable, and is "" while it works.
-            self._store.on_absence.append(self._report_blocked)
-            self._report_blocked(self._store.absence)
+            self._store.on_absence.append(self._set_blocked_reason)
+            self._set_blocked_reason(self._store.absence)
 
-    def _report_blocked(self, why: str) -> None:
+    def _set_blocked_reason(self, why: str) -> None:
         """Report why the work is blocked, or with "" that it no longer is."""
         if why:
             self._incidents.begin(IncidentKind.WORK_WAITS, source=self.name, reason=f"{self.name} cannot run: {why}")
@@ -387,7 +393,7 @@ class Singleton:
     def _on_queued(self, predecessor: KeyValue | None) -> None:
         """Handle the lock's notice that this node is in the queue, directly behind ``predecessor``."""
         self._predecessor = predecessor
-        self._report_blocked("")
+        self._set_blocked_reason("")
         self.nodes_changed()
         self._finish_registration()
 
@@ -436,7 +442,7 @@ class Singleton:
         """Report an error of the store, and wait before this node queues again."""
         is_later_refusal = isinstance(error, Refused) and self._registered.done()
         if isinstance(error, MinorityPartition) or is_later_refusal:
-            self._report_blocked(self._store.absence or str(error))
+            self._set_blocked_reason(self._store.absence or str(error))
         if self._registered.done():
             await retry.pause(error)
         else:
@@ -496,7 +502,7 @@ class Singleton:
         # On a slow store, renewals may expire before they arrive. Lengthen the validity until one arrives in time.
         # Otherwise ``_run_term`` would give up, and so would every later holder.
         while not term.is_held and not term.is_lost:
-            await asyncio.sleep(LEASE_CHECK_S / 5)
+            await asyncio.sleep(RENEWAL_POLL_S)
             await adaptive_lease.extend()
         return adaptive_lease
 
@@ -534,7 +540,7 @@ class Singleton:
         return None
 
     async def _end_term(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
-        """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
+        """Wait until the work has ended, and delete its marker, so that the next holder need not wait."""
         was_done = work.done()
         await self._wait_for_exit(work, term)
         adapting.cancel()

@@ -38,7 +38,7 @@ class Details(msgspec.Struct, array_like=True):
 def expected_error(error: Exception, listed: Classes) -> ExpectedError:
     """On the worker: convert an exception into a reply. ``listed`` has the classes in the function's ``raises``."""
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, listed)]
-    named = next((kind for kind in ancestry if kind in listed), listed[0])
+    nearest_listed = next((kind for kind in ancestry if kind in listed), listed[0])
     classes = [(kind.__module__, kind.__name__) for kind in ancestry[:MAX_CLASSES]]
     attributes = {}
     for name, value in attributes_of(error):
@@ -49,7 +49,7 @@ def expected_error(error: Exception, listed: Classes) -> ExpectedError:
     details = msgspec.msgpack.encode(Details(classes, _packed(error.args), attributes))
     if len(details) > MAX_FAILURE_DETAILS_BYTES:
         details = msgspec.msgpack.encode(Details(classes))
-    return ExpectedError(named.__name__, text_of(error), details)
+    return ExpectedError(nearest_listed.__name__, text_of(error), details)
 
 
 def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
@@ -78,7 +78,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
 def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
     """Yield the listed class or loaded subclass for each of these names that has one."""
     known = list(listed)
-    # The list grows while it is traversed.
+    # The list grows while it is traversed. Substitutes, the subclasses that ``with_text`` creates, are left out.
     for kind in known:
         known += [
             subclass for subclass in kind.__subclasses__() if subclass not in known and not is_substitute(subclass)
@@ -86,6 +86,7 @@ def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Ex
     # Match by class name, and use the module only to break ties. The caller may define the class in another module,
     # such as a stub or a script.
     for module, name in names:
+        # A ``StopIteration`` cannot be raised through a future or a coroutine, so it is never rebuilt.
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
         candidates = [kind for kind in named if kind.__module__ == module] or named
         if candidates:
@@ -107,6 +108,7 @@ def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exceptio
     if substitute is None:
         substitute = type(kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__})
     error = build(substitute)
+    # The substitute's ``__str__`` returns this attribute.
     object.__setattr__(error, "_told_text", text)
     return error
 

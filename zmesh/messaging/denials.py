@@ -59,6 +59,7 @@ class Denials:
         try:
             await join()
         except Refused:
+            # If the policy allows the subscription, the refusal has another cause, and waiting would not help.
             if self._access.allows(subscription_act(queue), topic, agent_id):
                 raise
             self._waiting[agent_id, topic] = queue, join
@@ -87,6 +88,7 @@ class Denials:
         denied = dict(self._denied())
         self._pauses.end_all_but(denied)
         for description, reason in denied.items():
+            # The description is both the key of the pause and its text.
             self._pauses.begin(description, description, reason)
 
     def _denied(self) -> Iterator[tuple[str, str]]:
@@ -108,8 +110,8 @@ class Denials:
             subscriptions.append((topic, queue, member if queue else None))
         for (agent_id, topic), (wanted_queue, _) in self._waiting.items():
             subscriptions.append((topic, wanted_queue or "", agent_id))
-        for topic, queue, subject in subscriptions:
-            if not access.allows(subscription_act(queue), topic, subject):
+        for topic, queue, checked_agent in subscriptions:
+            if not access.allows(subscription_act(queue), topic, checked_agent):
                 yield f"membership in the group {topic}", access.explain(node_id, subscription_act(queue), topic)
 
 

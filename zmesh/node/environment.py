@@ -96,13 +96,13 @@ class NodeHome(QuorumHome, Protocol):
         """
 
     def has_authority(self) -> bool:
-        """Whether this machine has the root CA key."""
+        """Whether this machine has the root CA key. ``authority_part`` also reports a delegated CA."""
 
     def authority(self) -> Authority:
         """Return the certificate authority, which issues invitations. Raises ``KeystoreError`` on a non-CA machine."""
 
     def open_rulings(self) -> Rulings:
-        """Open this machine's revocation list. This does blocking I/O, and may raise ``KeystoreError``."""
+        """Open the stored rulings, such as revocations. This does blocking I/O, and may raise ``KeystoreError``."""
 
     def administration(self) -> Administration:
         """Return the part of the certificate authority that decides who is a member.
@@ -146,7 +146,7 @@ class NodeHome(QuorumHome, Protocol):
         """Renew the node's certificate whenever renewal is due. Runs until it is cancelled.
 
         ``issuers`` returns the nodes to ask for a new certificate. ``renewed`` is called whenever ``self.identity`` or
-        ``self.authority_part()`` changes.
+        ``self.authority_part()`` changes. ``client`` is true for a short-lived node (``NetworkConfig.client``).
         """
 
     async def is_disk_full(self) -> bool:
@@ -218,7 +218,7 @@ class ControlPlaneApi(Protocol):
         """Return an upper bound on this node's longest stall: a period in which it was unable to send heartbeats."""
 
     def shortage(self) -> int:
-        """Return the ``Shortage`` that this node has now."""
+        """Return the resources that this node lacks now, file descriptors or CPU time, as ``Shortage`` flags."""
 
     def cpu_wait_s(self) -> float:
         """Return the total time for which the calling thread has waited for a CPU, or 0 if that is unknown."""

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from zmesh.functions.remote import NamedRemote, Remote, RemoteStream
     from zmesh.functions.signatures import FunctionInfo
 else:
+    # The second argument is the module that has the name, by default ``zmesh``. A ``GenericReference`` also accepts
+    # type arguments, as in ``Remote[...]``.
     CallInfo = forward_reference("CallInfo")
     CallOptions = forward_reference("CallOptions")
     FunctionInfo = forward_reference("FunctionInfo")

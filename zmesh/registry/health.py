@@ -36,8 +36,8 @@ class HealthCheck(Struct, frozen=True):
     """A function that says whether an agent is healthy, and how often it is called. Raises ``ConfigurationError``.
 
     ``check()`` is a function or a coroutine function. The agent is unhealthy if it raises, returns False, or takes
-    longer than ``timeout_s``; then it is cancelled. It runs on the event loop, which a plain function blocks. The next
-    check begins ``interval_s`` after the last one has ended.
+    longer than ``timeout_s``, which cancels the check. It runs on the event loop, which a plain function blocks. The
+    next check begins ``interval_s`` after the last one has ended.
     """
 
     check: Check
@@ -97,8 +97,8 @@ class HealthMonitor:
         """Begin to check an agent, if it has a health check."""
         if health is not None:
             self._healthy[agent_id] = False
-            task = partial(self._check_loop, agent_id, health)
-            self._check_tasks[agent_id] = self._tasks.supervise(f"health check of agent {agent_id}", task)
+            run_checks = partial(self._check_loop, agent_id, health)
+            self._check_tasks[agent_id] = self._tasks.supervise(f"health check of agent {agent_id}", run_checks)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
@@ -123,16 +123,16 @@ class HealthMonitor:
 
     async def _check_loop(self, agent_id: int, health: HealthCheck) -> None:
         while True:
-            checking = self._loop.create_task(_call(health.check))
+            check_task = self._loop.create_task(_call(health.check))
             try:
-                await asyncio.wait((checking,), timeout=health.timeout_s)
-                self._record_result(agent_id, checking, health.timeout_s)
+                await asyncio.wait((check_task,), timeout=health.timeout_s)
+                self._record_result(agent_id, check_task, health.timeout_s)
             finally:
-                await _cancel_and_wait(checking)
+                await _cancel_and_wait(check_task)
             await asyncio.sleep(health.interval_s)
 
-    def _record_result(self, agent_id: int, checking: asyncio.Task[bool], timeout_s: float) -> None:
-        failure, error = _failure(checking, timeout_s)
+    def _record_result(self, agent_id: int, check_task: asyncio.Task[bool], timeout_s: float) -> None:
+        failure, error = _failure(check_task, timeout_s)
         is_well = failure is None
         if self._healthy[agent_id] is is_well:
             return
@@ -156,22 +156,22 @@ async def _call(check: Check) -> bool:
     return result is None or bool(result)
 
 
-async def _cancel_and_wait(checking: asyncio.Task[bool]) -> None:
+async def _cancel_and_wait(check_task: asyncio.Task[bool]) -> None:
     """Cancel a check that still runs, and ignore what it raises."""
-    checking.cancel()
-    await asyncio.wait((checking,))
-    if not checking.cancelled():
-        checking.exception()
+    check_task.cancel()
+    await asyncio.wait((check_task,))
+    if not check_task.cancelled():
+        check_task.exception()
 
 
-def _failure(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
+def _failure(check_task: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
     """Return why a check has failed and its exception, if any. For a check that has passed, both are None."""
-    if not checking.done():
+    if not check_task.done():
         return f"did not finish within {timeout_s:g} s", None
-    if checking.cancelled():
+    if check_task.cancelled():
         return "was cancelled", None
-    if (error := checking.exception()) is not None:
+    if (error := check_task.exception()) is not None:
         return f"raised {type(error).__name__}", error
-    if not checking.result():
+    if not check_task.result():
         return "returned False", None
     return None, None

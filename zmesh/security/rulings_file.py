@@ -5,6 +5,17 @@ them on to its peers.
 
 ``zmesh/security/protocol/rulings.py`` decides which rulings are in force. All nodes and ``zmesh`` commands of a home
 directory share the file, so each of them knows within a second what another one has learnt or decided.
+
+These terms are used throughout:
+
+- The *book* (``RulingBook``) holds the rulings in memory.
+- A *delegation* lets a machine act as a CA beside the root CA.
+- A *chain* is a node's certificate, followed by those of its issuers.
+- A *holder* is the hash of a node's public keys. A ruling's *subject* says what it is about, usually a holder.
+- An *amendment* is a ruling that decides something else, such as a machine's roles. A *release* is an amendment that
+  takes a name away from a machine, which then counts as *forgotten*.
+
+A second file, ``MembersFile``, has the certificates of the machines that this one has been in contact with.
 """
 
 from __future__ import annotations
@@ -121,6 +132,7 @@ def signer_of(certificate: bytes, mesh_id: str, authority_public: bytes) -> tupl
         _, verified, keys = prove(certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
         raise ProtocolViolation("forged_ruling", f"the signer's certificate is invalid: {refusal}") from None
+    # Only the root CA can delegate, and the certificates that it signs have an empty ``issuer``.
     if verified.issuer or AUTHORITY_ROLE not in verified.roles:
         raise ProtocolViolation("forged_ruling", f"{verified.name} is not a CA of the mesh")
     return verified.signing_public, keys.public_keys[0]
@@ -166,9 +178,9 @@ class Rulings:
         self._lock = threading.Lock()
         self._book = RulingBook()
         self.policy: SignedPolicy | None = None
-        """Internal."""
+        """Internal. The newest access policy, if there is one."""
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
-        """Internal."""
+        """Internal. The policies that this machine has accepted."""
         # This maps each machine to the certificate that was last recorded for it.
         self._members: dict[str, bytes] = {}
         self._last_stamp: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
@@ -199,7 +211,7 @@ class Rulings:
 
     def role_changes(self) -> RoleChanges:
         """Internal. The roles that the authority has changed since it certified them."""
-        given = {}
+        roles_by_holder = {}
         without_delegation = set()
         with self._lock:
             for signed in self._book:
@@ -207,11 +219,11 @@ class Rulings:
                 amendment = amendment_in(signed.ruling)
                 if amendment is not None and amendment.kind is AmendmentKind.ROLES:
                     if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
-                        given[amendment.about] = amendment.roles
+                        roles_by_holder[amendment.about] = amendment.roles
                 elif signed.signer is None and ruling.standing is Standing.MEMBER and not is_amendment(ruling):
                     # The root CA has declared this machine a plain member.
                     without_delegation.add(ruling.subject)
-        return RoleChanges(given, frozenset(without_delegation))
+        return RoleChanges(roles_by_holder, frozenset(without_delegation))
 
     def is_withdrawn(self, label: str) -> bool:
         """Whether the invitation with this label was withdrawn."""
@@ -236,9 +248,9 @@ class Rulings:
         if found is not None:
             return found
         # The chain of ``desk/2`` has the machine's certificate in second place.
-        machine = 1 if "/" in chain.names[0] else 0
-        ruling = self.release_of(chain.names[machine], chain.public_keys[machine].holder, chain.issued_ms)
-        return None if ruling is None else (chain.names[machine], ruling)
+        machine_index = 1 if "/" in chain.names[0] else 0
+        ruling = self.release_of(chain.names[machine_index], chain.public_keys[machine_index].holder, chain.issued_ms)
+        return None if ruling is None else (chain.names[machine_index], ruling)
 
     def release_of(self, name: str, holder: bytes, issued_ms: int) -> Ruling | None:
         """The ruling that has taken the name away from these keys, which were certified for it at ``issued_ms``."""
@@ -302,7 +314,7 @@ class Rulings:
             return self._book.next_number(keys)
 
     def book(self) -> RulingBook:
-        """Internal. A copy of the rulings, for the functions of ``terms``."""
+        """Internal. A copy of the rulings, for ``policy/terms.py``, which ranks and validates policies."""
         with self._lock:
             return self._book.copy()
 
@@ -437,9 +449,9 @@ class Rulings:
         permanent = {name: chain for name, chain in certificates.items() if not is_ephemeral(chain)}
         machines = dict(map(machine_certificate, permanent.items()))
         with self._lock:
-            has_changed = not self._members.items() >= machines.items()
+            are_all_known = self._members.items() >= machines.items()
             self._members |= machines
-        if has_changed or not is_there(self._members_path):
+        if not are_all_known or not is_there(self._members_path):
             self._members = {**self._read_members(), **self._members}
             for name in list(self._members)[:-MAX_MEMBERS]:
                 del self._members[name]
@@ -479,7 +491,7 @@ def _stamp(status: os.stat_result) -> tuple[int, int, int]:
 def machine_certificate(member: tuple[str, bytes]) -> tuple[str, bytes]:
     """The name of a member's machine, and its certificate: that of ``desk`` for ``desk/2``."""
     name, certificate = member
-    machine, _, further = name.partition("/")
-    if further:
+    machine, _, process = name.partition("/")
+    if process:
         certificate = encode_chain(decode_chain(certificate)[1:])
     return machine, certificate

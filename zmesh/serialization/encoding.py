@@ -12,6 +12,11 @@ attribute ``quickly``, the fastest MessagePack function for the type, and calls 
 all JSON, and to MessagePack that passes through the gateway (see ``declared.py``).
 
 Nothing is pickled. A receiver builds only the classes that its annotations name, and their loaded subclasses.
+
+``reader_of`` turns an annotation into a ``Type``, a node of the graph of types. A parameter ``kind`` is one or the
+other, as its type hint shows. A type's ``core`` is the type without aliases and metadata. A ``Record`` is a class with
+fields or a ``TypedDict``, and ``Alternatives`` is a union. Two members of a union are *twins* if they are encoded
+alike. The bare function ``write`` is that of ``wire.py``, which encodes without a type.
 """
 
 from __future__ import annotations
@@ -75,8 +80,8 @@ T = TypeVar("T")
 # A payload above this size is not decoded a second time just to show its wrong value in the error.
 EXPLAINED_BYTES: Final = 1024 * 1024
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
-# Marks a stored value as packed, because shared state has no label for its encoding.
-# This is the start of a MessagePack map that only wraps a value, so ``zmesh.unpack`` reads marked values too.
+# Shared state has no label for its encoding, so a packed value is stored with this prefix. It is a map that wraps a
+# value, cut off before that value (None takes one byte). So ``zmesh.unpack`` reads prefixed values too.
 PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
@@ -120,7 +125,8 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
     """
     if not isinstance(payload, Payload):
         raise UsageError(f"unpack takes bytes, such as message.payload, not {type(payload).__name__}")
-    # In MessagePack, a first byte outside 0x80 to 0xDF is a whole number, and nothing follows it.
+    # A single byte is read as MessagePack, in which it can be a small integer. Nothing could follow that integer, so a
+    # longer payload with such a first byte is JSON.
     has_json = len(payload) > 1 and is_json(payload)
     try:
         reader = reader_of(kind)
@@ -192,8 +198,8 @@ def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
     That happens when the payload names no class. Earlier versions packed no names, and neither does a sender that has
     loaded only one of the two classes. ``advice`` is formatted with the names of both.
     """
-    for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
-        for cls in set(map(type, column)):
+    for union, union_values in graph.columns(reader.type, (value,), graph.OVERLAPS):
+        for cls in set(map(type, union_values)):
             if twin := reader.twins.get((union, cls)):
                 warn_once(
                     f"a payload names no class, and is read as `{cls.__name__}`, although `{twin.__name__}` has the "
@@ -227,6 +233,7 @@ class Writer:
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
         # This is true if the type has a union in which two members can be encoded alike.
         self._has_overlaps = graph.OVERLAPS in kind.traits
+        # A time of day is written as a string, which would round a UTC offset with seconds. ``write`` refuses those.
         self._has_clock_times = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
 
         may_name = graph.RECORDS in kind.traits or self._has_overlaps
@@ -375,6 +382,7 @@ class Reader:
         With ``declared_only``, class names in MessagePack select no subclass, just as in JSON.
         """
         try:
+            # The usual paths would build the subclasses that the payload names, so tell the loader not to.
             if declared_only and wire.CLASS_MARK in bytes(payload):
                 decoded = wire.Decoded(payload, is_json=False)
                 decoded.names_classes = decoded.is_declared_only = True
@@ -624,10 +632,10 @@ def write_in_order(value: object) -> bytes:
     These bytes identify a job's step in the storage formats 3 and 4, so they must never change.
     """
     try:
-        return _write_in_order(value)
+        return _encode_sorted(value)
     except UNWRITABLE:
         # msgspec sorts only keys that are strings, and members that can be compared. The rest is sorted below.
-        written = _write_in_utc(value)
+        written = _write_unsorted(value)
     if isinstance(value, Mapping):
         return write(sorted(map(write_in_order, value.items())))
     if isinstance(value, set | frozenset):
@@ -643,7 +651,7 @@ def write_in_order(value: object) -> bytes:
     return written
 
 
-def _write_in_utc(value: object) -> bytes:
+def _write_unsorted(value: object) -> bytes:
     try:
         return wire.write_in_utc(value)
     except UNWRITABLE:
@@ -651,4 +659,4 @@ def _write_in_utc(value: object) -> bytes:
         return write(value)
 
 
-_write_in_order: Final = msgspec.msgpack.Encoder(enc_hook=wire.plain, order="deterministic").encode
+_encode_sorted: Final = msgspec.msgpack.Encoder(enc_hook=wire.plain, order="deterministic").encode

@@ -9,6 +9,8 @@ scalars. zmesh adds three things to MessagePack, in forms that any other Message
 
 These additions need a slower decoder. Each contains a fixed byte sequence, called a *mark*, so a quick search of a
 payload (``may_contain``) shows whether the slower decoder is needed.
+
+A value's *declared* fields are those of its annotation, without what a subclass adds. A *model* is a pydantic model.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ from zmesh.serialization.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, sho
 
 Payload = bytes | bytearray | memoryview
 
+# msgspec's encoders raise these errors for a value that they cannot encode.
 UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
+
+# This key of a map holds a list with the names of the instance's classes.
 CLASS_KEY: Final = "$zmesh_class"
 # A map that only names the member of a union has ``CLASS_KEY``, and the value itself under this key.
 VALUE_KEY: Final = "$zmesh_value"
@@ -45,24 +50,29 @@ UNDECLARED: Final = "."
 # This keyword of a schema asks a sender that lacks the types to name its classes.
 NAMES_CLASSES: Final = "x-names-classes"
 CLASS_MARK: Final = CLASS_KEY.encode()
+
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
 OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
 OFFSET_STEP: Final = datetime.timedelta(minutes=5)
 # Offsets of up to 18 hours can be sent. A datetime has only microseconds, so the last three digits of the timestamp's
 # nanoseconds are free to hold the offset, as a code from 1 to 433. Other readers round that code off.
 MAX_OFFSET_STEPS: Final = 216
-# A sender restricts a call to the declared fields by encoding its arguments with this header, "map 32". Class names in
-# the arguments then select no subclass, and the result has only declared fields.
+
+# Encoders use the header "map 32" only for huge maps, so it can serve as a flag. If the map of a call's arguments has
+# it, the call is restricted to the declared fields: class names in the arguments select no subclass, and the result
+# omits what a subclass adds.
 DECLARED_ONLY: Final = 0xDF
 DECLARED_ONLY_ARRAY: Final = 0xDD  # The header of "array 32" means the same in a message without an encoding.
+
 # The MessagePack extension type of a value that a job has recorded.
 SNAPSHOT: Final = 3
+
 # Searching a payload of this size for a mark takes a few microseconds.
 SMALL_BYTES: Final = 16 * 1024
 # In a large payload with so few items, skipping from item to item is faster than a search.
 FEW_ITEMS: Final = 64
 
-# This extension type exists only while a payload is decoded.
+# Timestamps with an offset get this extension type just before decoding (``_with_local_times``). It is never sent.
 _LOCAL_TIME: Final = -126
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 # Matches the header of a timestamp. It looks behind, because a pattern that starts with a literal is much faster.
@@ -82,7 +92,7 @@ def is_json(payload: Payload) -> bool:
 
 def as_declared_only(payload: bytes) -> bytes:
     """The same MessagePack map with the header ``DECLARED_ONLY``. Any other payload is returned as it is."""
-    # The first header is that of "map 16". The short ones below have the map's length in their low bits.
+    # Widen the length to four bytes. After 0xDE it has two, and in 0x80 to 0x8F it is the low four bits.
     if payload[:1] == b"\xde":
         return bytes([DECLARED_ONLY, 0, 0]) + memoryview(payload)[1:]
     if payload and 0x80 <= payload[0] <= 0x8F:
@@ -92,6 +102,7 @@ def as_declared_only(payload: bytes) -> bytes:
 
 def as_declared_only_array(payload: bytes) -> bytes:
     """Like ``as_declared_only``, for a MessagePack array."""
+    # After 0xDC the length has two bytes, and in 0x90 to 0x9F it is the low four bits.
     if payload[:1] == b"\xdc":
         return bytes([DECLARED_ONLY_ARRAY, 0, 0]) + memoryview(payload)[1:]
     if payload and 0x90 <= payload[0] <= 0x9F:
@@ -244,6 +255,10 @@ class _JsonHook:
         return plain(value)
 
     def _count_rows(self, shape: list[int]) -> None:
+        """Raise ``ValueError`` if small arrays would become a huge number of JSON lists (*rows*).
+
+        The shape (n, 0) has n *empty* rows. The shape (n, 1, 1, ...) wraps each item in many *surplus* rows.
+        """
         self._empty_rows += arrays.empty_rows(shape)
         if self._empty_rows > arrays.MAX_EMPTY_ROWS:
             raise ValueError(
@@ -323,6 +338,7 @@ def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Return a copy of a built-in value, in which ``convert`` has replaced each datetime and time."""
     if isinstance(value, _TIMES):
         return convert(value)
+    # ``step`` is the current key or index, which an error adds to the path of the wrong value.
     step: Step = 0
     try:
         if type(value) is dict:
@@ -450,6 +466,7 @@ def has_few_items(payload: Payload, limit: int) -> bool:
 
 def is_snapshot(data: Payload) -> bool:
     """Whether recorded data is in the form of the module ``snapshots``."""
+    # An extension begins with a byte in one of these two ranges.
     if not data or not (0xC7 <= data[0] <= 0xC9 or 0xD4 <= data[0] <= 0xD8):
         return False
     # The data is an extension, whose type follows its first byte and its length field.
@@ -460,6 +477,7 @@ def is_snapshot(data: Payload) -> bool:
 
 def as_utf_8(payload: Payload) -> Payload:
     """JSON without the byte order mark that programs on Windows write."""
+    # The byte order mark begins with 0xEF in UTF-8, and with 0xFE or 0xFF in UTF-16.
     if payload and payload[0] >= 0xE0:
         return codecs.decode(payload, "utf-8-sig" if payload[0] == 0xEF else "utf-16").encode()
     return payload
@@ -471,7 +489,10 @@ class Decoded:
     def __init__(self, payload: Payload, *, is_json: bool, keeps_digits: bool = False) -> None:
         """With ``keeps_digits``, a number with a fraction in JSON becomes a ``Decimal``."""
         self.is_json = is_json
+        # If this is true, class names in the data select no subclass.
         self.is_declared_only = is_json
+        # These flags and ``names_classes`` say whether ``value`` may contain the bytes of numpy arrays, ``Decimal``
+        # numbers or ``CLASS_KEY``. ``untyped`` converts or removes those.
         self.has_arrays = False
         self.has_decimals = is_json and keeps_digits
         if is_json:

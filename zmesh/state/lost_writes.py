@@ -49,7 +49,8 @@ CHECK_S: Final = 0.5
 OVERDUE_S: Final = 4.0
 # A writer without a disk has this long to return before its missing writes are given up.
 LOST_WRITE_S: Final = 30.0
-MAX_SKIPPED: Final = MAX_SUM // 2  # A writer that skipped beyond this counter could run out of dots.
+# A writer advances its counter past its lost writes, but not beyond this value, or it could run out of counters.
+MAX_SKIPPED: Final = MAX_SUM // 2
 
 
 class LossRecord(NamedTuple):
@@ -146,6 +147,7 @@ class LostWrites:
         self._incidents = runtime.incidents
         self._members = registry.table.nodes
         self._store = store
+        # The causal history has a *version vector* for each shard: the highest counter seen, by replica id.
         self._past = past
         self._announcer = announcer
         # A member that went down just before this node started may be missing from the member list. From this time on,
@@ -200,9 +202,10 @@ class LostWrites:
         if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
             return missing_writes(number, copy.shard, seen)
 
-        # This node has no whole copy to compare with, so it looks only for its own writes.
-        machine = self._store.replicator.machine
-        last_write = machine.last_dot(number) if machine is not None else None
+        # This node has no whole copy to compare with, so it looks only for its own writes. ``machine`` is the
+        # state machine of the replication protocol, and is None while the store is closed.
+        protocol = self._store.replicator.machine
+        last_write = protocol.last_dot(number) if protocol is not None else None
         own_writes = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
         # If the node's write counter has reached the announced one, no crash has undone writes under that replica id.
         if last_write is not None and own_writes.get(last_write.replica_id, 0) <= last_write.counter:
@@ -231,6 +234,7 @@ class LostWrites:
         return [Dot(replica_id, counter) for replica_id, counter in not_arrived.items() if replica_id in missing_now]
 
     def _report_overdue(self) -> None:
+        # ``since`` is set by the first check, when the write may already have been missing for ``CHECK_S``.
         overdue = {
             writer_of(replica_id): number
             for number, writes in self._awaited.items()
@@ -303,12 +307,12 @@ class LostWrites:
 
     def _may_give_up_own_write(self, number: int, replica_id: str) -> bool:
         copy = self._store.copies.get(number)
-        machine = self._store.replicator.machine
-        if machine is None or copy is None:
+        protocol = self._store.replicator.machine
+        if protocol is None or copy is None:
             return True  # The caller opens the copy, and asks again.
         if self._store.replicator.recovery.has_stored_writes(number, copy.shard, replica_id):
             return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
-        if machine.is_ephemeral:
+        if protocol.is_ephemeral:
             return False  # This node could not open its disk, and that disk may have the write.
         return not self._absent_replicas(number)
 

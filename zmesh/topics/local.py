@@ -5,6 +5,9 @@ and the messages in that agent's mailbox are returned in batches.
 
 In this file, a *loop* is a subscription that a program iterates over, as in ``async for event in events``. A *served
 subscriber* is a function with ``@zmesh.subscriber``. A *gap* is a place where events were dropped.
+
+A *client node* (``config.client``) is a short-lived node inside a client's own process. It has no journal, so it
+refuses durable events and subscriptions.
 """
 
 from __future__ import annotations
@@ -84,8 +87,8 @@ class LocalTopics:
 
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
         agent = self._reference.agent
-        # ``caller()`` finds the agent to publish from. Outside a served call, that is ``agent``, so this hot path saves
-        # the five calls. The agent checks the thread itself.
+        # This hot path skips ``caller()``, which finds the agent to publish from and checks the thread. Unless a served
+        # function is running (``SERVING``), it would return ``agent``, which checks the thread too.
         if options is PLAIN and agent is not None and SERVING.get() is None:
             was_published = not key and agent.publish_at_once(topic, payload, _PACKED)
             if was_published:
@@ -132,6 +135,8 @@ class LocalTopics:
         elif batch.options.durable and node.config.client:
             raise _no_journal()
         elif batch.options.reader and batch.options.reader in node.plane.mailboxes:
+            # A loop publishes to the topic that it reads, and ``reader`` is its agent. Publishers wait for slow
+            # subscribers, so the node must know this, or the loop could wait for itself.
             with node.plane.mailboxes.acting_for(batch.options.reader):
                 await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
         else:
@@ -186,8 +191,9 @@ class LocalTopics:
             await join(node, agent, options)
             yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:
-                # The generator resumes after an empty batch only when the subscriber asks for more (see
-                # ``EventBatch``).
+                # The generator resumes when the subscriber takes a batch, possibly before it has handled the events. It
+                # takes a following empty batch only when it is ready for more. An on-demand subscription (a queue
+                # group, or ``newest``) waits for that before it reads the mailbox.
                 if is_on_demand:
                     yield EventBatch()
                 message = await reader.next_message()
@@ -198,6 +204,7 @@ class LocalTopics:
                     # By taking the first empty batch, the subscriber acknowledges the event.
                     yield EventBatch()
                     mailbox.reader.reply(message, b"")
+                    # The second confirms the acknowledgement, and taking the third asks for the next event.
                     for _ in range(ACKNOWLEDGEMENT_BATCHES - 1):
                         yield EventBatch()
         finally:
@@ -213,15 +220,19 @@ async def publish(
     options = batch.options
     durable = options.durable
     sealed = options.sealed
+    # The names of the topic's classes are sent in an unencrypted header, so a sealed (encrypted) event omits them.
     classes = "" if sealed else options.classes
     if options.retain:
+        # Start retaining the topic, and keep it from being evicted while the publication waits.
         _retained_of(node).writer.pin(topic)
     try:
         if durable:
+            # Nodes of earlier versions must be asked for the durable subscriptions that are closed now.
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
         event_id = batch.event_id if len(batch.events) == 1 else None
         receipt = None
         for payload, key in map(astuple, batch.events):
+            # Only ``publish_event`` takes class names, and the id that identifies an event that a client resends.
             if classes or (durable and event_id is not None):
                 receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
             else:
@@ -277,11 +288,12 @@ async def join(
 ) -> None:
     """Subscribe an agent that has no other topic. With ``durable``, this records the queue group in the mesh.
 
-    ``function`` is the qualified name of a decorated subscriber, which a deploy may update.
+    ``function`` is the qualified name of a decorated subscriber. If that replaces another one in a deploy,
+    ``former_pattern`` is the topic pattern of the old one.
     """
     agent.is_lasting = options.durable
-    # A loop has no function name, so build one from its command and its pattern. A client older than 0.8 sends no
-    # command, and is identified by the name of its script.
+    # A loop passes no ``function``, so build a name from its pattern and its ``command``, a hash of its command line. A
+    # client older than 0.8 sends only ``program``, which has the form "SCRIPT[PID]".
     script, _, _ = options.program.partition("[")
     command = options.command or script
     if command:
@@ -336,6 +348,7 @@ class MailboxReader:
         """Wait for a published message. Every agent also receives broadcasts, which are dropped here."""
         while True:
             if not self._mailbox.backlog:
+                # Nothing waits, so every message that the mailbox has received counts as taken.
                 self._taken = self._mailbox.delivered
             message = await self._mailbox.reader.next_message()
             self._mailbox.record_progress()
@@ -362,18 +375,18 @@ class MailboxReader:
             is_at_gap = self._gaps and self._gaps[0].position <= self._taken
             if is_at_gap:
                 return
-            batch = backlog.first()
-            if batch.reply_to is not None:
+            frame = backlog.first()
+            if frame.reply_to is not None:
                 # Such messages, durable ones for example, need a reply, and so are read one by one.
                 return
 
-            count = batch.left
-            messages = list(batch.messages)
-            backlog.remove(batch)
-            backlog.return_credit(batch, count)
-            backlog.stop_counting(batch, count)
+            count = frame.left
+            messages = list(frame.messages)
+            backlog.remove(frame)
+            backlog.return_credit(frame, count)
+            backlog.stop_counting(frame, count)
             self._taken += count
-            room_bytes -= count * batch.credit_bytes
+            room_bytes -= count * frame.credit_bytes
 
             # Messages without a topic, such as broadcasts, are dropped.
             topic = messages[0].group if messages else None

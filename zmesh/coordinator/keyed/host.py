@@ -12,6 +12,8 @@ A slot gets a new owner in one of two ways, and neither lets two nodes run the s
   lease. The new owner therefore waits until that renewal's *validity* has run out (see ``leases.py``).
 
 For a quick failover, the oldest living host revokes the leases of hosts that count as dead, which frees their slots.
+
+The table names an owner by the id of its host's agent. A free slot has the owner 0.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class KeyedHost:
         self._incidents = incidents
         self._entry = entry
         self._ttl_s = ttl_s
+        # A process ``is_gone`` once it counts as dead, and ``has_ended`` once that is certain enough to act on.
         self._has_ended = has_ended
         self._name = table.name
         self._agent_id = entry.agent_id
@@ -150,9 +153,9 @@ class KeyedHost:
                 # Without the lease, all agents must stop, because other nodes may run them now.
                 for number in range(SLOTS):
                     self._runner.drop(number)
-                await finished(self._release(term))
+                await finished(self._release_lease(term))
 
-    async def _release(self, term: Lock) -> None:
+    async def _release_lease(self, term: Lock) -> None:
         """Cancel the tasks that depend on the lease, forget their progress, and give the lease up."""
         await self._lease_tasks.close()
         self._moving.clear()
@@ -244,6 +247,7 @@ class KeyedHost:
                 # A slot that is attached to an earlier lease of this node may belong to another node by now.
                 continue
             elif slot.was_free:
+                # The slot was claimed instead of handed over, so its last owner may still rely on its lease.
                 not_yet_usable.append(number)
             elif number in moves:
                 self._spawn(partial(self._hand_over, number), [number])
@@ -292,7 +296,9 @@ class KeyedHost:
         slot = self._table.slots[number]
         key = self._table.key_of(number)
         revision = slot.revision
-        is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_draining)
+        is_vacant = await self._runner.vacate(
+            number, is_wanted=lambda: number in self._moves, is_urgent=lambda: self.is_draining
+        )
         if not is_vacant or number not in self._moves:
             return
 

@@ -1,6 +1,8 @@
 """``JobOptions``: the priority, start time and time limit that a caller gives to one job; and ``RetryPolicy``.
 
 Attached clients import this module, so it must stay free of asyncio and of the Raft store.
+
+A caller gives the options to a *remote*, the proxy that ``mesh.remote()`` returns for calling or spawning a function.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
 # A larger number of seconds is most likely a timestamp.
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 DEFAULT_BACKOFF: Final = Backoff(1.0, 300.0)
-# A job with this tag can only shorten its function's time limit. Nodes of earlier versions keep a tag when they rewrite
-# a job's record, but would drop a new field.
+# The gateway puts this tag on a job whose client may shorten the function's time limit, but not extend it. It is a tag,
+# because nodes of earlier versions would drop a new field when they rewrite the job's record.
 CAPPED_TAG: Final = "time_limit_capped"
 # The options that apply only to calls, each with advice for jobs. ``idempotent`` is not among them, because every job
-# moves on when its worker is lost.
+# resumes on another worker if its own is lost.
 _CALL_ONLY_OPTIONS: Final = {
     "timeout_s": "use time_limit_s= to limit the job, or result(timeout_s=) to limit the wait for it",
     "idle_timeout_s": "use time_limit_s= to limit the job",
@@ -149,7 +151,8 @@ def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
     for name, remedy in _CALL_ONLY_OPTIONS.items():
         if name in given:
             problem = f"{name}= applies to calls of {function}, but not to its jobs: {remedy}"
-            if call_refusal(function, given):
+            has_job_options = call_refusal(function, given) != ""
+            if has_job_options:
                 raise UsageError(problem)
             warnings.warn(problem, FutureWarning, stacklevel=_user_stack_level())
     return checked_job_options(given)

@@ -57,10 +57,13 @@ class JobService:
     Each function has its own ``JobStore``, which this class creates on first use. A query about all functions reads
     their names from a directory in the Raft store, keeps those that the access policy lets this node see, and asks the
     store of each. The ``WorkerSupervisor`` exists only once the node serves a durable function.
+
+    The method ``list`` hides the built-in type, so annotations here say ``builtins.list``.
     """
 
     def __init__(self, node: NodeParts, catalog: Catalog, store_of: Callable[[str], Awaitable[JobStore]]) -> None:
         """``store_of`` returns a function's store on the network's current node, so that handles survive a rejoin."""
+        # ``Jobs`` takes one backend for changes and one for queries. This class is both.
         self.api = Jobs(self, self, partial(LocalJob, store_of))
         self._node = node
         self._catalog = catalog
@@ -81,6 +84,7 @@ class JobService:
         with suppress(NetworkError):
             names = [name for name in await self._function_names() if self._runtime.access.allows(Act.OFFER, name)]
             await reclaim([self._store(name).retention for name in names], self._strong.budget)
+        # While the store is nearly full, its budget calls this method again once it has returned. Pace those calls.
         await asyncio.sleep(RECLAIM_INTERVAL_S)
 
     def checked_settings(self, options: FunctionOptions, server: FunctionServer) -> JobSettings:
@@ -133,6 +137,7 @@ class JobService:
         checked_size(arguments, f"the arguments of {function}", is_json=is_json(arguments))
         await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
+            # Let the policy raise its ``Refused``.
             self._runtime.access.check(Act.ASK, function)
         is_known = self._catalog.workers(function) or await self._function_names(function)
         if not is_known:
@@ -168,6 +173,7 @@ class JobService:
         for function in filter(self._is_visible, candidates):
             status = await self._store(function).value(JobKeys(function).status + job_id)
             record = None if status is None else read_record(status)
+            # A generated id equals the job's ``uid``. An id that a user chose may exist in other functions too.
             if record is not None and record.uid == job_id:
                 return [function]
         return []
@@ -183,6 +189,7 @@ class JobService:
         return [function for function, page in zip(functions, pages, strict=True) if page.items or page.more]
 
     async def list(self, wanted: JobFilter, limit: int, before: str) -> builtins.list[JobStatus]:
+        """List jobs, the newest first. ``before`` is the ``cursor`` of the previous page's last job, or empty."""
         lists = []
         for store in await self._stores_for(wanted):
             lists.append(await store.index.newest(wanted, int(before) if before else inf, limit))
@@ -207,6 +214,7 @@ class JobService:
 
     async def _stores_for(self, wanted: JobFilter) -> builtins.list[IndexedJobStore]:
         if wanted.function is not None and not self._is_visible(wanted.function):
+            # Let the policy raise its ``Refused``.
             self._runtime.access.check(Act.ASK, wanted.function)
         return [self._store(function) for function in await self._function_names(wanted.function)]
 
@@ -235,6 +243,8 @@ class JobService:
     async def _function_names(self, only: str | None = None) -> builtins.list[str]:
         """The functions that have ever had a job or a worker, and that this node may see. Creates no Raft store."""
         await self._node.initial_sync.wait_until_complete()
+        # ``absence`` says why a store is unavailable. Such a store is still read, so that an outage does not look like
+        # a mesh without jobs.
         if not (self._strong.exists or self._strong.absence):
             return []
         timeout_s = self._runtime.with_min_wait(STORE_TIMEOUT_S)

@@ -71,9 +71,11 @@ if TYPE_CHECKING:  # The tools are described before the library is loaded.
 FIRST_ID = 1_000_000_000
 ID_COUNT = 1_000_000_000
 DEFAULT_TIMEOUT_S: Final = 60.0
+# The tool ``who`` adds this note if the node has no peers.
 ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 # A list in a result is cut to this many items.
 MAX_LISTED: Final = 200
+# The tool ``read`` adds this note if it returns messages a second time.
 REPEATED: Final = (
     "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
     "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"
@@ -190,10 +192,10 @@ class Assistant:
         """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
         if call.name not in self._builtin_names:
             return await self._run_function(call)
-        _, run = TOOLS[call.name]
-        arguments = checked_arguments(call.name, run, call.arguments)
+        _, method = TOOLS[call.name]
+        arguments = checked_arguments(call.name, method, call.arguments)
         async with self._authorized(call):
-            result = await run(self, **arguments)
+            result = await method(self, **arguments)
         if isinstance(result, ToolResult):
             return self._with_notices(result)
 
@@ -205,7 +207,7 @@ class Assistant:
         else:
             shown = {"result": result}
         shown |= self._notices()
-        if run is Assistant.who and self._rights.network.is_alone:
+        if method is Assistant.who and self._rights.network.is_alone:
             shown["note"] = ALONE
         return ToolResult([as_text(shown)])
 
@@ -238,7 +240,7 @@ class Assistant:
         return msgspec.structs.replace(result, texts=[*result.texts, as_text(notices)]) if notices else result
 
     async def serve_task(self, call: ToolRequest) -> dict[str, object]:
-        """Serve a request about a task once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
+        """Serve a request such as ``tasks/get``. MCP calls a job a *task*. Raises ``NetworkError``, ``RpcError``."""
         async with self._authorized(call):
             return await AssistantJobs(self._rights).serve_task(call.name, call.message["params"])
 
@@ -281,7 +283,8 @@ class Assistant:
         metadata = {"kind": "assistant"}
         if rights.name:
             metadata["token"] = rights.name
-        # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
+        # Each unread direct message keeps a handler waiting in the inbox, which refuses messages when it is full. If
+        # the node allows only a few handlers, the agent's mailbox fills first, so it must refuse them too.
         agent = await network.register_agent(
             agent_id, capabilities, self._handle_message, metadata, overflow=Overflow.FAIL
         )
@@ -375,7 +378,7 @@ class Assistant:
     @tool
     async def who(self) -> object:
         """List the agents of the mesh, what they can do, and where they are."""
-        network, own = self._network_and_agent
+        network, own_agent = self._network_and_agent
         await network.wait_for_news()
         nodes = {node.node_id: node for node in network.registry.nodes()}
         listed = []
@@ -384,7 +387,7 @@ class Assistant:
                 continue
             fields: dict[str, object] = {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
             fields |= describe_agent(agent)
-            if agent.agent_id == own.agent_id and agent.node_id == network.node_id:
+            if agent.agent_id == own_agent.agent_id and agent.node_id == network.node_id:
                 fields["you"] = True
             listed.append(fields)
         return listed
@@ -431,11 +434,11 @@ class Assistant:
     @tool
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
-        _, own = self._network_and_agent
+        _, own_agent = self._network_and_agent
         found = self._destination(to)
         on_progress = progress_to(_current_call.get(), itertools.count(1))
         with suggesting_names(self._rights, found):
-            answer = await own.request(
+            answer = await own_agent.request(
                 found,
                 text.encode(),
                 encoding=encoding_of(text.encode()),
@@ -450,23 +453,23 @@ class Assistant:
         """Send a message to an agent, without an answer. If you send to the id of an agent that is away, the message
         waits on your node. It arrives only when that agent and your node are in the mesh at the same time.
         """
-        network, own = self._network_and_agent
-        destination = self._destination(to)
+        network, own_agent = self._network_and_agent
+        target = self._destination(to)
         await network.wait_for_news()
-        if isinstance(destination, Capability) and not network.registry.agents(capability=to):
+        if isinstance(target, Capability) and not network.registry.agents(capability=to):
             raise UnknownAgent(
                 f"no agent currently has the capability {to!r}: 'who' lists those that are online. To reach an "
                 "offline agent, send to its id"
             )
-        with suggesting_names(self._rights, destination):
-            receipt = await own.send(destination, text.encode(), encoding=encoding_of(text.encode()), durable=True)
+        with suggesting_names(self._rights, target):
+            receipt = await own_agent.send(target, text.encode(), encoding=encoding_of(text.encode()), durable=True)
         queued = f"stored, and being delivered as {receipt.message_id}"
-        if isinstance(destination, Capability):
+        if isinstance(target, Capability):
             return queued
-        receiver = network.registry.agent(destination)
+        receiver = network.registry.agent(target)
         if receiver is not None and receiver.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
             return queued
-        return self._offline_notice(destination, receipt.message_id, is_known=receiver is not None)
+        return self._offline_notice(target, receipt.message_id, is_known=receiver is not None)
 
     def _offline_notice(self, agent_id: int, message_id: str, *, is_known: bool) -> str:
         """Explain that a message waits for its receiver. If that agent is not even known, its id may be wrong."""
@@ -509,9 +512,9 @@ class Assistant:
         """Send a message to all agents of a group. Typed subscribers need JSON."""
         from zmesh.frontend.topics import prepare_publish, publish_payload  # 'zmesh --help' does not need the node.
 
-        network, own = self._network_and_agent
+        network, own_agent = self._network_and_agent
         await prepare_publish(self._rights, group)
-        receipt = await publish_payload(network, own, group, text.encode(), encoding_of(text.encode()))
+        receipt = await publish_payload(network, own_agent, group, text.encode(), encoding_of(text.encode()))
         with contextlib.suppress(MessageFailed):
             await receipt.delivered(timeout_s=DEFAULT_TIMEOUT_S)
         return "published"

@@ -67,7 +67,7 @@ CHECK_S: Final = 5.0
 # The gateway closes a connection with one of these codes.
 # The node has left the mesh, and may return.
 CLOSE_RESTART: Final = 1012
-# The client has violated the protocol.
+# The client has done something wrong, such as violating the protocol. This is the default code.
 CLOSE_WRONG: Final = 4400
 # The client's token is invalid, expired or revoked.
 CLOSE_TOKEN: Final = 4401
@@ -161,6 +161,7 @@ class SessionTable:
         session = None
         try:
             caller = self._gateway.caller(hello.token, Frontend.WEBSOCKET, connection.address)
+            # A new session counts as one request against the token's rate limit.
             self._gateway.load.count(caller.name)
             self._make_room()
             sender = await self._gateway.agent_of(caller)
@@ -220,10 +221,10 @@ class SessionTable:
         entry.connection = None
         self._away.pop(entry.name, None)
         del self._sessions[entry.name]
-        ending = self._gateway.tasks.spawn(entry.session.close())
-        self._closing_sessions.add(ending)
-        ending.add_done_callback(self._closing_sessions.discard)
-        return ending
+        closing = self._gateway.tasks.spawn(entry.session.close())
+        self._closing_sessions.add(closing)
+        closing.add_done_callback(self._closing_sessions.discard)
+        return closing
 
     async def close(self) -> None:
         """End all sessions, because the gateway stops."""
@@ -364,7 +365,7 @@ class WebSocketConnection:
             self._reading.result()
 
     async def _read(self, session: ClientSession) -> None:
-        """Feed the client's messages to the session. A protocol error ends it, but an invalid token does not."""
+        """Pass on the client's messages. A protocol error ends the session, an invalid token only the connection."""
         while True:
             event = await self._receive()
             if event["type"] != "websocket.receive":
@@ -421,6 +422,7 @@ def _static(name: str, media_type: str) -> Route:
     return Route(f"/{name}", send_file)
 
 
+# These routes need no token in the HTTP request. A WebSocket client can send its token in ``hello``.
 open_routes: Final = [
     WebSocketRoute("/v1/socket", WebSocketEndpoint()),
     _static("zmesh.js", "text/javascript"),

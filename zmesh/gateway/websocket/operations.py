@@ -61,10 +61,10 @@ class OpenOps:
             self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
 
     async def _run(self, request: Any, perform: Perform) -> None:
-        number = request.id
+        op_id = request.id
         is_watch = type(request) in _WATCHES
         if is_watch:
-            self.watches.add(number)
+            self.watches.add(op_id)
         try:
             # A watch does not end when the token expires. Like its session, it waits for a new token.
             with AuthorizedRequest(self._caller, needs_token=not is_watch):
@@ -75,12 +75,12 @@ class OpenOps:
             if is_cancelled():
                 raise
             self._background.failed(f"a client's {op.op_name(type(request).__name__)}", error)
-            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: see the gateway's log for details", number)
+            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: see the gateway's log for details", op_id)
         finally:
-            self._tasks.pop(number, None)
-            self.watches.discard(number)
+            self._tasks.pop(op_id, None)
+            self.watches.discard(op_id)
         if reply is not None:
-            self._reply(number, reply)
+            self._reply(op_id, reply)
             await self._buffer.flush()
 
     def _error_reply(self, request: Any, error: NetworkError) -> op.ErrorOp:
@@ -94,7 +94,7 @@ class OpenOps:
         problem = problem_of(error)
         return op.ErrorOp(problem.error, problem.text, request.id)
 
-    def _reply(self, number: int, reply: Struct) -> None:
+    def _reply(self, op_id: int, reply: Struct) -> None:
         """Queue an answer without waiting for room, because the client's open operations limit the answers."""
         line = self._buffer.codec.encode(reply)
         if self._buffer.size + len(line) > MAX_BUFFERED_BYTES and not isinstance(reply, op.ErrorOp):
@@ -102,7 +102,7 @@ class OpenOps:
                 f"slow consumer: {self._buffer.size} bytes are buffered for this client, with no room for {len(line)} "
                 "more: read faster"
             )
-            line = self._buffer.codec.encode(op.ErrorOp("BufferFull", text, number))
+            line = self._buffer.codec.encode(op.ErrorOp("BufferFull", text, op_id))
         self._buffer.put(line)
 
     def cancel(self, cancel: op.CancelOp) -> None:
@@ -113,8 +113,8 @@ class OpenOps:
 
     def ended(self) -> asyncio.Future[Any]:
         """A future that is done when the ops that are open now have ended, apart from watches."""
-        ending = (task for number, task in self._tasks.items() if number not in self.watches)
-        return asyncio.gather(*ending, return_exceptions=True)
+        finite_ops = (task for op_id, task in self._tasks.items() if op_id not in self.watches)
+        return asyncio.gather(*finite_ops, return_exceptions=True)
 
     async def close(self) -> None:
         await cancel_and_wait(self._tasks.values())
@@ -135,6 +135,7 @@ class ClientSender:
         self._open_ops = open_ops
         # Each stream to the client has a window, under the id of its op.
         self._windows: dict[int, StreamWindow] = {}
+        # Sessions with the same token share an agent. ``Gateway.release`` decrements this count of its users.
         gateway.session_counts[agent.agent_id] += 1
 
     async def _current_agent(self) -> Agent:
@@ -177,9 +178,9 @@ class ClientSender:
         text, data = content_of(answer.payload)
         return op.AnswerOp(request.id, str(answer.from_agent), text, data, **format_fields(self._buffer.codec, answer))
 
-    def _emit_progress(self, number: int, progress: Progress) -> None:
+    def _emit_progress(self, op_id: int, progress: Progress) -> None:
         if not self._buffer.is_full:
-            self._buffer.emit(op.ProgressOp(number, progress.fraction, progress.text))
+            self._buffer.emit(op.ProgressOp(op_id, progress.fraction, progress.text))
 
     async def stream(self, request: op.StreamOp) -> Reply:
         to = self._destination(request)
@@ -208,6 +209,7 @@ class ClientSender:
         return op.EndOp(request.id)
 
     def taken(self, taken: op.TakenOp) -> None:
+        """Handle the client's count of the items that it has consumed, which lets the stream send more."""
         window = self._windows.get(taken.id)
         # The stream may have ended meanwhile.
         if window is not None:

@@ -40,7 +40,8 @@ async def serving_zeromq(
 ) -> AsyncIterator[str]:
     """Serve the frontend, and yield its endpoint. Raises ``ConfigurationError`` or ``KeystoreError``."""
     try:
-        address = host if ":" in host else socket.gethostbyname(host)  # ZeroMQ binds to no host name.
+        # ZeroMQ cannot bind to a host name. A host with a colon is already an IPv6 address.
+        address = host if ":" in host else socket.gethostbyname(host)
     except (OSError, UnicodeError) as error:
         raise ConfigurationError(f"zmq: cannot resolve {host!r}: {error}") from None
     tokens = Tokens(network.config.home / network.info().mesh)
@@ -48,6 +49,7 @@ async def serving_zeromq(
     frontend = ZeromqFrontend(network, limits or Limits())
     router = CurveRouter(address, port, secret_key, frontend)
     try:
+        # Run the garbage collector less often while the frontend serves.
         with rare_collections(COLLECT_AFTER):
             yield router.endpoint
     finally:
@@ -63,11 +65,13 @@ class ZeromqFrontend:
         self.gateway = Gateway(network, limits)
         self._max_sessions = limits.open
         self._sessions: dict[CurveConnection, MajordomoSession] = {}
+        # The earliest time of the next warning, by its template and the name of the token that it concerns.
         self._next_warnings: dict[tuple[str, str], float] = {}
 
     def admit(self, key: bytes, address: str) -> None:
         """Check a connecting client's key and the gateway's limits. Raises ``NetworkError`` to reject the client."""
         try:
+            # Find the token that has this key, and count one request against its rate limit. Both can raise.
             self.gateway.load.count(self.gateway.key_owner(key, address).name)
             if len(self._sessions) >= self._max_sessions:
                 raise Overloaded(f"the gateway is at its limit of {self._max_sessions} connections", 503)
@@ -87,16 +91,23 @@ class ZeromqFrontend:
         self._warn(WARNING_INTERVAL_S, text, address)
 
     def ignored(self, address: str) -> None:
+        """Warn of a client whose messages are not read, because its routing id is already in use."""
         self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ client at %s gets no replies, %s", address, ROUTING_ID_ADVICE)
 
-    def _warn_of_worker(self, token: str, reason: str) -> None:
-        self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ worker %r gets no calls: %s", token, reason, token=token)
+    def _warn_of_worker(self, token_name: str, reason: str) -> None:
+        self._warn(
+            RETRY_WARNING_INTERVAL_S,
+            "the ZeroMQ worker %r gets no calls: %s",
+            token_name,
+            reason,
+            token_name=token_name,
+        )
 
-    def _warn(self, interval_s: float, template: str, *arguments: object, token: str = "") -> None:
+    def _warn(self, interval_s: float, template: str, *arguments: object, token_name: str = "") -> None:
         """Log why a client cannot connect, because its own program only sees a timeout."""
         now = asyncio.get_running_loop().time()
-        if now >= self._next_warnings.get((template, token), 0.0):
-            self._next_warnings[template, token] = now + interval_s
+        if now >= self._next_warnings.get((template, token_name), 0.0):
+            self._next_warnings[template, token_name] = now + interval_s
             logger.warning(template, *arguments)
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
@@ -112,6 +123,7 @@ class ZeromqFrontend:
         session.receive(frames)
 
     def probed(self, connection: CurveConnection, *, is_reachable: bool) -> None:
+        """Handle the router's periodic report on whether the client's machine still acknowledges packets."""
         if connection in self._sessions:
             self._sessions[connection].set_reachable(is_reachable=is_reachable)
 

@@ -30,14 +30,14 @@ from zmesh.security.propagation import Cause, Unreached
 MAX_FOUND: Final = 1000
 # Their total size is limited too, because control messages have no flow control.
 MAX_BYTES: Final = 1024 * 1024
-# A report must fit into one record.
+# A reply consists of *reports* (``AuditReport``). Each must fit into one record, with 64 bytes for its other fields.
 REPORT_BYTES: Final = INLINE_BYTES - 64
 # Each entry takes this many extra bytes in a report.
 HEADER_BYTES: Final = 5
 # These texts explain why a machine's result is incomplete. "It" is that machine.
 MORE: Final = "its log has older matching entries too: use --until to see them"
-AWAY: Final = "it is disconnected, so its log was not searched"
-EARLIER: Final = "it runs an older version of zmesh that does not support remote audit searches"
+IS_DISCONNECTED: Final = "it is disconnected, so its log was not searched"
+IS_OUTDATED: Final = "it runs an older version of zmesh that does not support remote audit searches"
 
 
 class AuditSearch:
@@ -73,6 +73,7 @@ class AuditSearch:
             lambda name: self._findings(name, query, timeout_s),
             machines.values(),
             timeout_s,
+            # This result stands in for a node that there was no time to ask.
             lambda name: AuditFindings(name, (), NOT_ASKED, Unreached(name, "not_asked", NOT_ASKED)),
         )
         # Report a node that could not be searched only if the mesh still expects an answer from it.
@@ -92,9 +93,16 @@ class AuditSearch:
         off = {
             machine.name
             for machine in await self._propagation.expected()
+            # A CA machine can have additional names. ``home`` is then its main name.
             if machines.keys().isdisjoint((machine.name, machine.home))
         }
-        return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
+        return [
+            *found,
+            *(
+                AuditFindings(name, (), IS_DISCONNECTED, Unreached(name, "off", IS_DISCONNECTED))
+                for name in sorted(off)
+            ),
+        ]
 
     def _one_node_per_machine(self) -> dict[str, str]:
         """Map each machine to the node that is asked for its log."""
@@ -113,9 +121,9 @@ class AuditSearch:
         if node_id == self._runtime.node_id:
             return _findings_of(node_id, *await self._search(query))
         if not self._registry.is_alive(node_id):
-            return _findings_of(node_id, (), AWAY, "off")
+            return _findings_of(node_id, (), IS_DISCONNECTED, "off")
         if not self._registry.table.supports_audit(node_id):
-            return _findings_of(node_id, (), EARLIER, "earlier_version")
+            return _findings_of(node_id, (), IS_OUTDATED, "earlier_version")
         # The entries arrive newest first.
         entries: list[bytes] = []
 
@@ -166,6 +174,7 @@ class AuditSearch:
 
 
 def _newest_matches(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
+    # One extra entry shows whether the log has more matches than are returned.
     found = deque(query.find(files.entries()), maxlen=MAX_FOUND + 1)
     reported: list[bytes] = []
     room = MAX_BYTES
@@ -188,7 +197,8 @@ def _encoded(entry: AuditEntry) -> bytes:
 
 
 def _findings_of(node_id: str, entries: Sequence[bytes], error_text: str, cause: Cause = "refused") -> AuditFindings:
-    """Build a node's result, oldest entry first. Any error other than ``MORE`` marks the node as unreached."""
+    """Build a node's result, oldest entry first. An error marks the node as unreached."""
+    # ``MORE`` is no failure: it only says that the log has more matches than were returned.
     unreached = Unreached(node_id, cause, error_text) if error_text not in ("", MORE) else None
     return AuditFindings(node_id, tuple(_decoded(entries))[::-1], error_text, unreached)
 

@@ -35,9 +35,13 @@ class ControlContext(Struct, frozen=True, kw_only=True):
     random: random.Random
     # A monotonic clock in seconds, which runs slower under overload. See ``DilatedClock``.
     clock: Callable[[], float]
+    # Defers tests of paths while this thread's timers are late, because working paths would look broken.
     lateness: Lateness
+    # The thread's event loop, which calls back when a socket is ready.
     reactor: Reactor
+    # The outgoing control connections, one per peer.
     links: ControlLinks
+    # The admitted nodes and their keys. Only they may connect.
     allowed: AllowList
     incidents: IncidentLog
     # The data plane also uses this object, from its own thread.

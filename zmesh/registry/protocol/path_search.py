@@ -27,11 +27,11 @@ POLL_S: Final = 0.5
 MAX_POSTPONED: Final = 30
 # This backoff separates the rounds of a search.
 RETRY: Final = Backoff(1.0, 8.0)
-# A failure counts as lasting this long after the first failed check. By then, a dead member should have been removed,
-# and a live one should have a relay.
-REPORT_AFTER_S: Final = 5.0
+# A failure becomes *lasting* once this time has passed since the first failed check. By then, a dead member should have
+# been removed, and a live one should have a relay.
+LASTING_AFTER_S: Final = 5.0
 # Once a path is known to work, symptoms are ignored for this long. A member may be silent for other reasons.
-REST_S: Final = 5.0
+COOLDOWN_S: Final = 5.0
 # A search ends after this time without a new symptom, because nobody seems to need the path.
 UNUSED_S: Final = 60.0
 # This replaces ``UNUSED_S`` for a removed member. Its search must continue for a while: if most nodes cannot dial the
@@ -94,7 +94,7 @@ class Connectivity(Protocol):
     """What a ``PathSearch`` needs to know about the other members."""
 
     def member(self, node_id: str) -> Contact | None:
-        """The present contact of a member; None if it is not in the view."""
+        """The present contact of a member; None if it is not in this node's list of members."""
 
     def is_responding(self, node_id: str, since: float) -> bool:
         """Whether this node is connected to the member, and has heard from it since the given time."""
@@ -152,7 +152,7 @@ class PathSearch:
         return search is not None and bool(search.failure)
 
     def unreachable(self) -> list[tuple[Contact, str]]:
-        """The members to which there has been no path for ``REPORT_AFTER_S``, with the failure at their addresses."""
+        """The members to which there has been no path for ``LASTING_AFTER_S``, with the failure at their addresses."""
         return [(search.contact, search.failure) for search in self._searches.values() if search.is_lasting]
 
     def next_deadline(self) -> float | None:
@@ -173,11 +173,16 @@ class PathSearch:
             self._searches[contact.node_id] = _MemberSearch(contact, symptom, now, now, due)
 
     def answered(self, now: float, node_id: str, *, is_relayed: bool) -> None:
-        """Process a completed handshake. A relay leads to all ports, but a direct handshake proves only the first."""
+        """Process a completed handshake.
+
+        A node has several ports. A relay leads to all of them, whereas a direct handshake proves only that the port for
+        handshakes is open.
+        """
         search = self._searches.get(node_id)
         if search is None or search.step is _Step.COOLDOWN:
             return
         if search.step is _Step.WAITING and not search.failure:
+            # No check has run yet, and none is needed if the handshake disproves the symptom.
             if is_relayed or search.symptom is Symptom.NO_ROUTE:
                 del self._searches[node_id]
         elif is_relayed:
@@ -248,7 +253,7 @@ class PathSearch:
         search.step = _Step.COOLDOWN
         search.failure = ""
         search.is_lasting = False
-        search.due = now + REST_S * self._scale
+        search.due = now + COOLDOWN_S * self._scale
 
     def _report(self, now: float, search: _MemberSearch) -> list[PathEffect]:
         """End a round by reporting the failure to the member, and schedule the next round.
@@ -263,7 +268,7 @@ class PathSearch:
         chosen = list(candidates[:1])
         if len(candidates) > 1:
             chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
-        if search.rounds and now - search.first_failed_at >= REPORT_AFTER_S * self._scale:
+        if search.rounds and now - search.first_failed_at >= LASTING_AFTER_S * self._scale:
             search.is_lasting |= self._peers.member(node_id) is not None
         is_lasting = search.is_lasting
         effects: list[PathEffect] = [SendReport(contact, node_id, search.failure, is_lasting) for contact in chosen]

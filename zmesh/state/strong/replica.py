@@ -72,9 +72,9 @@ NEVER: Final = float("inf")
 # This is added to each timer, because uvloop's timers have this resolution, and firing too early wastes a wakeup.
 TICK_S: Final = 0.001
 # Snapshots that are meant to make room on a full disk are at least this far apart.
-ROOM_S: Final = 1.0
+RECLAIM_INTERVAL_S: Final = 1.0
 # For this long after a failed write, its error is given as the reason for refusing requests.
-FAILED_S: Final = 1.0
+FAILURE_SHOWN_S: Final = 1.0
 # One iteration of the event loop applies this many entries, which takes about ten milliseconds.
 APPLIED_AT_ONCE: Final = 1024
 # A snapshot is due only when the log has at least ``number of keys / KEYS_PER_ENTRY`` new entries. A snapshot writes
@@ -95,8 +95,8 @@ SPILL_BYTES: Final = 8 * 1024 * 1024
 POSTPONE_S: Final = 0.2
 # A snapshot is no longer postponed once the log has this many entries. Small entries cannot be spilled, and the
 # follower may never catch up, for example because its disk is full.
-MAX_POSTPONED: Final = 50_000
-ELECTION: Final = (VoteRequest, VoteAnswer)
+MAX_POSTPONED_ENTRIES: Final = 50_000
+ELECTION_MESSAGES: Final = (VoteRequest, VoteAnswer)
 
 
 class SendRaft(Protocol):
@@ -166,6 +166,7 @@ class RaftReplica:
         self.store = file.contents.store
         # If a read finds the disk damaged, this describes the damage.
         self.damage = ""
+        # ``store`` has only references to large values. ``contents`` reads and writes those values, and snapshots.
         self.contents = file.contents
         self._loop = loop
         self._clock = clock
@@ -176,6 +177,7 @@ class RaftReplica:
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
         # These committed entries, and the reads behind them, wait for later iterations of the event loop.
         self._backlog: deque[Apply | ReadsReady] = deque()
+        # A snapshot is stored and sent in *pieces*. This counts those of the one that the leader is sending.
         self._received_pieces = 0
 
         # The encoding of the last message is kept, because several members may get the same message.
@@ -204,7 +206,7 @@ class RaftReplica:
         self._has_write_failed = False
         # These describe the last failed write.
         self._failure = ""
-        self._failed_at = -NEVER
+        self._failed_at = -NEVER  # Infinitely long ago.
         self._failed_term = -1
 
         self._summary = StoreSummary(0, 0)
@@ -228,7 +230,7 @@ class RaftReplica:
     @property
     def failure(self) -> str:
         """Why a write has failed a moment ago, or ""."""
-        return self._failure if self._clock() - self._failed_at < FAILED_S else ""
+        return self._failure if self._clock() - self._failed_at < FAILURE_SHOWN_S else ""
 
     def status(self) -> RaftStatus:
         """The member's state, for operators."""
@@ -329,7 +331,7 @@ class RaftReplica:
                 self._last_encoding = b""
             self._last_message = effect.message
         if self._last_encoding and (previous_send is None or previous_send.done()):
-            is_election = type(effect.message) in ELECTION
+            is_election = type(effect.message) in ELECTION_MESSAGES
             self._send(effect.to, self._last_encoding, is_election=is_election, is_ordered=effect.is_ordered)
         else:
             self._delayed_sends[effect.to] = self._tasks.spawn(
@@ -489,10 +491,11 @@ class RaftReplica:
         """Whether a follower needs entries that a snapshot would drop, and they are cheaper to send than the store."""
         state = self.machine.state
         is_cheaper_than_store = state.log.size_bytes < self.store.used_bytes
-        may_postpone = is_cheaper_than_store and state.commit < state.log.base_index + MAX_POSTPONED
+        may_postpone = is_cheaper_than_store and state.commit < state.log.base_index + MAX_POSTPONED_ENTRIES
         if may_postpone and now >= self._postponed_until:
             dropped = range(state.log.base_index, state.dropped_by(state.commit))
             _, timeout_s = state.settings.election_timeout_s
+            # ``match`` is the last entry that a follower is known to have. A silent follower is not waited for.
             if any(peer.match in dropped and peer.silent_s < timeout_s for peer in self.status().peers):
                 self._postponed_until = now + POSTPONE_S
         return now < self._postponed_until
@@ -536,7 +539,7 @@ class RaftReplica:
             logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
             self._is_storing = False
-            self._next_reclaim_at = self._clock() + ROOM_S
+            self._next_reclaim_at = self._clock() + RECLAIM_INTERVAL_S
         if not self._is_closed:
             self._delete_unused()
             # Values that were deleted meanwhile must not wait for another write.
@@ -623,7 +626,7 @@ class PendingRequests:
         self._large: deque[_Proposal] = deque()
         self._admitted_bytes = 0
         self._readers: list[Readable] = []
-        # This is true if any of those reads is urgent.
+        # This is true if any of those reads is urgent. Other reads cost fewer messages, but may wait for a slow voter.
         self._is_urgent = False
         # These commands are in the log, and wait to be applied.
         self._batches: deque[_Batch] = deque()
@@ -671,6 +674,7 @@ class PendingRequests:
             _answer(readers, False)
         elif readers:
             ticket, effects = self._machine.read(self._clock(), is_urgent=self._is_urgent)
+            # The ticket is 0 if this node is not the leader.
             if ticket:
                 self._reads.append((ticket, readers))
                 self._perform(effects)

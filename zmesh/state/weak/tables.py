@@ -1,4 +1,7 @@
-"""The weak store's file: rows for each key, and each shard's context (docs/design/11-state-files.md)."""
+"""The weak store's file: rows for each key, and each shard's context (docs/design/11-state-files.md).
+
+The keys are divided into *shards*. A shard's *context* lists all writes that the shard has ever seen.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ _LOAD: Final = "SELECT place, blob, checksum FROM items WHERE place >= ? AND pla
 _DROP: Final = "DELETE FROM items WHERE place >= ? AND place < ?"
 _PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
 _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
-_BLOB_BITS: Final = 32
+_BLOB_CRC_BITS: Final = 32
 _VERSION_WITH_SPLIT_SHARDS: Final = 2  # Versions before 0.8 would misread such a shard, so they must refuse the file.
 
 # A row key (column ``place``) is one byte for the shard, followed by the key, such as ``b"\x05visits"``. The row
@@ -64,17 +67,18 @@ class Shards:
     must not answer for a quorum until it has synchronised with one, and ``mark_complete`` was called.
     ``journal.journal_id`` is part of the name under which this node writes.
 
-    A shard's *context* lists all writes that the shard has ever seen. A write that is in the context, but has no item,
-    counts as removed. So a damaged row must not simply be left out: all other replicas would remove an item that is
-    only unreadable here. Instead, opening the file drops the whole shard of a damaged row. In the same transaction the
-    file gets a new id, because the counter that numbered this node's writes in the shard is lost too.
+    A write that is in a shard's context, but has no item, counts as removed. So a damaged row must not simply be left
+    out: all other replicas would remove an item that is only unreadable here. Instead, opening the file drops the whole
+    shard of a damaged row. In the same transaction the file gets a new id, because the counter that numbered this
+    node's writes in the shard is lost too.
 
     Writes are ``DependentWrites``: after one has failed, all later ones fail too.
     """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._chain = DependentWrites(journal)
+        self._writes = DependentWrites(journal)
+        # A *mark* is the stored reason why one shard is incomplete. It is unrelated to the file's ``marker``.
         self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
         # The marker is empty if ``write_marker`` has stored none, or if it is damaged.
         self.marker = journal.run(_read_marker)
@@ -106,7 +110,8 @@ class Shards:
 
         def write(connection: sqlite3.Connection) -> None:
             _DELETE.run(connection, gone)  # Delete first, to make room for the new rows.
-            # Only items claim room. The rows of contexts have no key, or one that begins with NUL.
+            # ``claim`` raises if the disk has no room for the new items. The rows of contexts do not count: after the
+            # shard's byte, their row keys have either nothing or NUL.
             added = sum(len(row_key) + len(blob) for row_key, blob, _checksum in put if row_key[1:2] > b"\0")
             if added:
                 self._journal.claim(added)
@@ -116,7 +121,7 @@ class Shards:
                 if version < _VERSION_WITH_SPLIT_SHARDS:
                     connection.execute(f"PRAGMA user_version = {_VERSION_WITH_SPLIT_SHARDS}")
 
-        self._chain.submit(write, done)
+        self._writes.submit(write, done)
 
     def drop(self, shard: int, context: bytes | None, done: Done[None] | None = None) -> None:
         """Delete a shard's items, and replace its context. None deletes that too.
@@ -130,12 +135,12 @@ class Shards:
             connection.execute(_DROP, _bounds(shard))
             _PUT.run(connection, remaining_rows)
 
-        self._chain.submit(write, done)
+        self._writes.submit(write, done)
 
     def mark_complete(self, shards: Iterable[int], done: Done[None] | None = None) -> None:
         """Remove the marks of shards whose missing data was stored before this call."""
         whole = list(shards)
-        self._chain.submit(lambda connection: unmark(connection, whole), done)
+        self._writes.submit(lambda connection: unmark(connection, whole), done)
 
     def load_now(self, shard: int) -> StoredShard:
         """Read a shard. Blocks."""
@@ -176,21 +181,21 @@ def _pack_row(row_key: bytes, blob: bytes) -> _Row:
     The row key has its own checksum so that the shard of a damaged blob is still known. Most damage is in blobs.
     """
     key_crc = crc32(row_key)
-    return row_key, blob, ((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)
+    return row_key, blob, ((key_crc >> 1) << _BLOB_CRC_BITS) | crc32(blob, key_crc)
 
 
 def _is_intact(row_key: object, blob: object, checksum: object) -> bool:
     if not (isinstance(row_key, bytes) and isinstance(blob, bytes)):
         return False
     key_crc = crc32(row_key)  # ``_pack_row`` is inlined here, because this runs for every row of the file.
-    return (((key_crc >> 1) << _BLOB_BITS) | crc32(blob, key_crc)) == checksum
+    return (((key_crc >> 1) << _BLOB_CRC_BITS) | crc32(blob, key_crc)) == checksum
 
 
 def has_intact_key(row_key: object, checksum: object) -> bool:
     """Whether the row was stored under this key, even if its blob is damaged."""
     if not (isinstance(row_key, bytes) and isinstance(checksum, int)):
         return False
-    return crc32(row_key) >> 1 == checksum >> _BLOB_BITS
+    return crc32(row_key) >> 1 == checksum >> _BLOB_CRC_BITS
 
 
 def _find_damaged_shards(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int]:

@@ -1,4 +1,8 @@
-"""What the users on this node do with the weak store: the shards that they have open, and the keys that they watch."""
+"""What the users on this node do with the weak store: the shards that they have open, and the keys that they watch.
+
+A *shard* is a fixed subset of the keys. Users work on this node's *copy* of it, which gets changes from the nodes that
+store the shard, its *replicas*. A *need* names the data whose changes a user wants (see ``ShardUse``).
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ class ShardUse:
         self.watchers = 0  # Watches and waiting operations keep the shard in use.
         self.is_synchronised = False  # Another node's copy has been merged into this one.
         self.was_read = False  # Only the first reader of a copy asks all replicas.
+        # Readers wait on this event for ``is_synchronised``.
         self.synchronised: asyncio.Event = asyncio.Event()
         # These needs were used since the last ``age_needs``, and the copy is up to date in them.
         self.needs: set[Need] = set()
@@ -108,7 +113,7 @@ class KeyWatchers:
     """
 
     def __init__(self, own: str, access_check: WeakAccessCheck, incidents: IncidentLog) -> None:
-        self._own = own
+        self._node_id = own
         self._access_check = access_check
         self._pauses = PausedWatches(incidents)
         # Each watched key maps to the events of its watches.
@@ -169,7 +174,7 @@ class KeyWatchers:
             while await self.changed(event):
                 if self._access_check.may_read(key):
                     return True
-                reason = self._access_check.explain_unreadable(self._own, key)
+                reason = self._access_check.explain_unreadable(self._node_id, key)
                 self._pauses.begin(event, f"watch of the key {key}", reason)
         finally:
             self._pauses.end(event)

@@ -3,6 +3,9 @@
 A replica stores its *hard state* (the term and the vote), its log, and a snapshot that replaces the start of that log.
 A snapshot is stored and sent in *pieces*. Its *point* is the index and term of the last entry that it covers, with the
 members at that time. Large *values* are stored separately, each under a number by which snapshots refer to it.
+
+A simulated ``Host`` is one process with its own disk. ``host`` runs the replica, and ``owner`` has its files. They
+differ if a process has taken over the replica of another node on its machine.
 """
 
 from __future__ import annotations
@@ -79,8 +82,8 @@ class SimulatedMemberDisk:
     def take_stored(self) -> StoredState:
         """Return what Raft needs at its start: the term and vote, the snapshot's point, and the entries after it."""
         point = self._snapshot_point
-        runs = grouped(entry for index, entry in sorted(self._entries.items()) if index > point.index)
-        return StoredState(self._hard_state, point, point.index + 1, runs)
+        batches = grouped(entry for index, entry in sorted(self._entries.items()) if index > point.index)
+        return StoredState(self._hard_state, point, point.index + 1, batches)
 
     # -- joining a Raft group ------------------------------------------------------------------------------------------
 
@@ -236,12 +239,12 @@ class SimulatedMemberDisk:
         A log that lacks the snapshot's last entry is too short or has diverged, and is cleared.
         """
         point = _decode_point(encoded_point)
-        present = self._snapshot_point
-        if point.index < present.index:
+        old_point = self._snapshot_point
+        if point.index < old_point.index:
             return
         self._snapshot_point = point
         self._snapshot_pieces = pieces
-        if (point.index, point.term) == (present.index, present.term):
+        if (point.index, point.term) == (old_point.index, old_point.term):
             return
         if point.index in self._entries:
             term, _, _ = self._entries[point.index]
@@ -267,6 +270,9 @@ class SimulatedReplicaStorage:
 
     Hosts named like the nodes of one machine, "desk" and "desk/2", share a home directory.
     """
+
+    # The simulated marker is an attribute of the host, so a description stands in for its path.
+    founder_marker_path = "the host's founded_group"
 
     def __init__(self, host: Host, owner: Host | None = None) -> None:
         self._host = host
@@ -298,7 +304,7 @@ class SimulatedReplicaStorage:
         if self._owner.replica_lock is None:
             return None
         holder, _run = self._owner.replica_lock
-        return LockHolder(holder.identity, 0)
+        return LockHolder(holder.identity, pid=0)
 
     def unlock(self) -> None:
         if self._owner.replica_lock == self._holder:
@@ -339,8 +345,6 @@ class SimulatedReplicaStorage:
             disk.sync_directory()
         except OSError as error:
             raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._owner.name}") from error
-
-    founder_marker_path = "the host's founded_group"
 
     def read_founder_marker(self) -> bytes:
         return self._owner.founded_group

@@ -1,4 +1,16 @@
-"""``JobQueue``: the dispatcher's copy of a function's unfinished jobs, and what each of them waits for."""
+"""``JobQueue``: the dispatcher's copy of a function's unfinished jobs, and what each of them waits for.
+
+A worker has *dropped* a job that it may have claimed, but is not running. It has *declined* a job that its code cannot
+run.
+
+The limits have their own keys in the Raft store:
+
+- A *permit* allows one start of a job under the rate limit.
+- A *gate* counts the claims of jobs with one concurrency key, such as one customer. The count is the key's version.
+- A *hold* says that an attempt still uses its concurrency key.
+
+The store reports a deleted key as an entry with version 0.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +64,10 @@ class JobQueue:
             self._rate_limiter = RateLimiter(store, settings.rate_limit, self.workers, self.ready.wakeup)
 
     async def run(self, loaded: asyncio.Event) -> None:
+        """Run the cron scheduler and the key limiter, if any, as tasks until one of them ends.
+
+        The dispatcher sets ``loaded`` once it has read the existing jobs.
+        """
         try:
             if self.key_limiter is None:
                 await race(self._scheduler.run(loaded))
@@ -64,6 +80,7 @@ class JobQueue:
 
     @property
     def length(self) -> int:
+        """The number of jobs that are due, and that no worker has claimed."""
         return max(0, len(self.jobs) - len(self.worker_by_job) - len(self._delayed))
 
     @property
@@ -78,7 +95,7 @@ class JobQueue:
         return max(0.0, (next_start_ms - self._wall_ms()) / 1000)
 
     def update_job(self, job_id: str, entry: KeyValue) -> JobRecord | None:
-        """Apply a change to a job's key, and return the job's record. An entry with version 0 is a deletion."""
+        """Apply a change to a job's key, and return the job's record."""
         if entry.version:
             self.jobs[job_id] = entry
         else:
@@ -104,6 +121,7 @@ class JobQueue:
         elif self.key_limiter is not None and entry.key.startswith(keys.hold):
             self.key_limiter.update_hold(entry)
         elif self.key_limiter is not None and entry.key == keys.computing and is_initial:
+            # An earlier dispatcher was computing the concurrency keys of these jobs, which may have crashed it.
             self.key_limiter.suspects = entry.value.decode(errors="replace")
 
     def _update_worker(self, name: str, *, is_registered: bool) -> None:
@@ -168,6 +186,8 @@ class JobQueue:
         entry = self.jobs[job_id]
         permit = None if self._rate_limiter is None else self._rate_limiter.reserve()
         key = ""
+        # The claim succeeds only if the gate is below this bound, so simultaneous claims cannot exceed the limit. A
+        # bound of 0 disables the check.
         gate_below = 0
         if self.key_limiter is not None:
             key, gate_below = self.key_limiter.claim_conditions(job_id)

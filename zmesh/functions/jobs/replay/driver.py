@@ -22,6 +22,14 @@ Three more terms are used throughout:
   *approximate* one by their due times (see ``timing/clock.py``).
 - A job gives up its concurrency *slot* when none of its parts can run. ``JobSlot.hold`` and ``release`` are a reference
   count of the parts that can.
+
+The scope's ``ScopeHistory`` identifies each try of an operation by ``of_try``: its name and the number of earlier
+tries. Besides the queue of ``events``, it has these collections:
+
+- ``opened``: the entries that record the start of an operation. ``JobOperation.opened`` is one of them.
+- ``ordered``: the tries that must end at their recorded place. The code gets any other outcome whenever it asks.
+- ``required``: the entries that must be replayed before a new operation may run. Otherwise, a step that a deploy has
+  renamed would run a second time.
 """
 
 from __future__ import annotations
@@ -69,6 +77,8 @@ TIMER_SLACK_US: Final = 100_000
 MAX_TIMERS: Final = 1000
 # A replay sleeps briefly after this many events. Otherwise, the simulator would report a busy loop.
 EVENTS_PER_PAUSE: Final = 200
+# Unlike a sleep of 0, this one lets time pass, also in the simulator.
+BRIEF_PAUSE_S: Final = 0.001
 
 
 class Driver:
@@ -94,13 +104,16 @@ class Driver:
         self._awaited: dict[object, None] = {}
         self.running = 0  # This counts the operations that are executing.
         self.finished: deque[tuple[JobOperation, Entry]] = deque()
+        # All scopes of the job share the attempt. Its ``busy_replays`` counts the drivers that are working now.
         self._attempt = attempt
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
         self._slot = attempt.slot
+        # The recorder creates the scope's new entries. Its ``id`` is empty for the job, and set for a step.
         self._recorder = recorder
         self._history = recorder.history
         self._calls = recorder.calls
+        # The clock controls the scope's wakeups. It ``is_closed`` once the scope's function has exited.
         self._clock = recorder.clock
         self._tasks = tasks
 
@@ -112,8 +125,8 @@ class Driver:
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         # This ordered set has the operations without a recorded outcome, which wait until the replay lets them run.
         self._postponed: dict[JobOperation, None] = {}
-        # These operations have no exact match in the job's history. They may get an approximate match later, such as a
-        # recorded call of the same step with different arguments.
+        # These operations have no exact match in the job's history, and so have no name in it yet. They may get an
+        # approximate match later, such as a recorded call of the same step with different arguments.
         self._unnamed: dict[JobOperation, None] = {}
         self._tiebreakers = count()
 
@@ -129,6 +142,7 @@ class Driver:
         self._diverged_at = NEVER
 
         if self._history.events:
+            # An exact replay must know which task made each call (its *origin*). Older histories lack that.
             self._clock.begin_replay(self._activity.set, is_exact=self._calls.has_origins)
             self.wake()
         elif recorder.has_entries:
@@ -184,7 +198,10 @@ class Driver:
         await self.park(operation)
 
     def replay_key(self, key: JobOperation) -> None:
-        """Replay a request for an idempotency key, or record a new one. The caller waits for neither."""
+        """Replay a request for an idempotency key, or record a new one. The caller waits for neither.
+
+        ``key`` is the operation that stands for the request, and not the key itself.
+        """
         self._recorder.store_step_name_soon()
         known = self._history.opened.get(key.identity.of_try)
         if known is not None:
@@ -298,7 +315,7 @@ class Driver:
                 if not has_worked:
                     return
                 if self._recorder.has_entries and not number % EVENTS_PER_PAUSE:
-                    await asyncio.sleep(0.001)
+                    await asyncio.sleep(BRIEF_PAUSE_S)
         finally:
             self._attempt.busy_replays -= 1
             self._task = None
@@ -343,7 +360,7 @@ class Driver:
         if not is_stalled or self._clock.is_closed:
             return False
         # Operations are waiting, but nothing is running that could release them. Unless the job's code makes progress
-        # soon, it has diverged from its history.
+        # soon, it has diverged from its history. ``seconds_until(0)`` is the length of its longest pending sleep.
         has_progressed = await self._wait_for_code(self._clock.seconds_until(0))
         if not has_progressed:
             await self._handle_divergence()
@@ -382,6 +399,8 @@ class Driver:
         if is_replayed:
             self.consume(entry)
         elif entry.outcome is EntryOutcome.RESULT and operation.kind not in REPEATABLE:
+            # ``progress`` is the start of the last successful operation. The ``REPEATABLE`` kinds, sleeps and waits for
+            # other jobs, have no external effects and do not count.
             self._history.progress = max(self._history.progress, entry.began)
 
     def consume(self, entry: Entry) -> None:
@@ -401,6 +420,7 @@ class Driver:
         # Outcomes are normally stored before the job's code sees them. They may be stored in the background instead if
         # a crash would lose nothing: each operation ran alone, and gives the same outcome again, as a sleep does.
         may_store_later = True
+        # An operation can add two writes: its entry and, for a question, the deletion of the answer.
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation, entry = self.finished[0]
             size += len(entry.data)
@@ -427,6 +447,8 @@ class Driver:
             if group.is_dropped:
                 self.finished.extendleft(reversed(outcomes.items()))
                 return
+            # Jobs that are suspected of crashing their worker run one at a time. If this is one, it has now made
+            # progress, so the next may run.
             self._attempt.release_isolation()
 
         # Only tests with ``restart_after_every_step`` set ``restart``.
@@ -681,6 +703,7 @@ class Driver:
         """
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
+        # In the remaining case, poll, because no event reports that the tasks have become idle.
         while not self._activity.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_CHECK_S):
@@ -922,7 +945,7 @@ class Driver:
         """Raise ``CancelledError`` in the job. First resume its unfinished steps, so that their cleanup code runs."""
         is_resuming = self._resume_steps()
         while is_resuming:
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(BRIEF_PAUSE_S)
             # The count includes this driver. The others belong to steps.
             is_resuming = self._attempt.busy_replays > 1
         self._lifecycle.deliver_cancel()
@@ -951,9 +974,11 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
         paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
         if paths and recorded.checksums:
             difference = f"The calls differ in {', '.join(paths):.150}. "
+            # ``binding`` counts the arguments that must agree with the history.
             if new.call.binding:
                 advice = "Get what differs from a step, or unblock the job to run the new call"
                 return f"the job's history has {expected}. {difference}{advice}"
+            # Only a step with an explicit id has a fingerprint.
             if not new.call.fingerprint:
                 with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
                 difference += (

@@ -26,6 +26,13 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
     has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
 
 
+# A row's name begins with one of these prefixes.
+_MEMBERS: Final = "members:"
+_GROUPS: Final = "group:"
+_SEPARATOR: Final = "\0"  # A row's name has this between the group and the queue.
+_members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
+
+
 class MemberTable:
     """Stores who gets this node's durable publications, in the journal's key-value table ``meta``.
 
@@ -56,6 +63,7 @@ class MemberTable:
     def _load(self, prefix: str, connection: sqlite3.Connection) -> dict[tuple[str, str], bytes]:
         found = {}
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        # The connection returns text columns, such as ``name``, as bytes.
         for name, value, checksum in connection.execute(query, (f"{prefix}*",)).fetchall():
             if isinstance(value, bytes) and crc32(name + value) == checksum:
                 group, queue = name.decode().removeprefix(prefix).split(_SEPARATOR, 1)
@@ -83,9 +91,3 @@ class MemberTable:
             else:
                 row = name, value, crc32(name.encode() + value)
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
-
-
-_MEMBERS: Final = "members:"
-_SEPARATOR: Final = "\0"  # A row's name has this between the group and the queue.
-_members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
-_GROUPS: Final = "group:"
